@@ -12,16 +12,19 @@ fn main() -> Result<()> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let public = files_in("dray/v1")?;
     let internal = files_in("dray/internal/v1")?;
+
     for (name, has_comments) in [("descriptors", false), ("commented.descriptors", true)] {
         let mut compiler = protox::Compiler::new(["."])?;
         compiler.include_imports(true).include_source_info(has_comments).open_files(&public)?;
         // Unlike `protox::compile`, this encoding keeps our own options.
         std::fs::write(out.join(name), compiler.encode_file_descriptor_set())?;
     }
+
     let all = protox::compile(public.iter().chain(&internal), ["."])?;
     std::fs::write(out.join("kinds.rs"), kinds_macro(&all))?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
+
     tonic_prost_build::configure()
         .codec_path("crate::codec::Codec")
         .bytes(".dray")
@@ -40,6 +43,7 @@ fn main() -> Result<()> {
             ".dray.internal.v1.UserCredential",
         ])
         .compile_fds_with_config(all, config)?;
+
     Ok(())
 }
 
@@ -53,6 +57,7 @@ fn kinds_macro(all: &FileDescriptorSet) -> String {
             one.name() == name && one.field.iter().any(|field| field.name() == "conditions")
         })
     };
+
     let kinds = public().flat_map(|file| &file.service).filter_map(|service| {
         let kind = service.name().strip_suffix("Service")?;
         let plural = service.method.iter().find_map(|call| call.name().strip_prefix("Watch"))?;
@@ -61,6 +66,7 @@ fn kinds_macro(all: &FileDescriptorSet) -> String {
             (false, true) => "status",
             (false, false) => "none",
         };
+
         let one = kind.to_snake_case();
         let many = plural.to_snake_case();
         Some(format!(
@@ -69,6 +75,7 @@ fn kinds_macro(all: &FileDescriptorSet) -> String {
              watch_{many}(Watch{plural}Request));"
         ))
     });
+
     format!(
         "/// Calls the macro `$define` for each kind of object, with its message, where it has conditions (`object`, \
          `status` or `none`), its client, and its calls to get, list and watch.\n\

@@ -224,6 +224,7 @@ pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode>
         Command::Local(_) => cli.connection,
         _ => crate::context::resolve(cli.connection)?,
     };
+
     // The namespace is known only now, because it may come from the context.
     dispatch(names::parse_in(connection.namespace(), std::env::args_os())?, connection, out).await
 }
@@ -321,6 +322,7 @@ mod tests {
                 check(sub, &path);
             }
         }
+
         check(&Cli::command(), "");
     }
 

@@ -161,6 +161,7 @@ impl Connection {
                 Client::with_servers(&servers, &certificates.load()?)?
             }
         };
+
         let client = match &self.token {
             Some(Token(text)) => client.with_token(text)?,
             None => client,
@@ -211,6 +212,7 @@ impl Connection {
         if [&self.cert_dir, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some) {
             return Err(EndpointsError::UnusedCertificates);
         }
+
         Ok(Endpoints::Sockets(sockets))
     }
 
@@ -223,6 +225,7 @@ impl Connection {
                 .or_else(|| Some(dir.as_ref()?.join(name)))
                 .ok_or(EndpointsError::NoCertificates)
         };
+
         let certificates = match (&self.token, &self.saved_ca) {
             (Some(_), Some(text)) if self.ca.is_none() && self.cert_dir.is_none() => {
                 Certificates::CaText(text.clone())
@@ -234,6 +237,7 @@ impl Connection {
                 key: file(&self.key, "key.pem")?,
             }),
         };
+
         Ok(Endpoints::Servers { servers: self.server.clone(), certificates })
     }
 }
@@ -273,6 +277,7 @@ mod tests {
             },
             exists: &|path| there.contains(&path.to_str().unwrap()),
         };
+
         match resolved(flags, around.variable).endpoints_in(&around) {
             Ok(Endpoints::Sockets(paths)) => format!("{paths:?}"),
             Ok(Endpoints::Servers { servers, certificates: Certificates::Files(files) }) => {
@@ -294,6 +299,7 @@ mod tests {
         let key = Connection { key: Some("/k".into()), ..context.clone() };
         let local = ["/l/scheduler-2/api.sock", "/l/admin", SCHEDULER_SOCKET];
         let at = ("DRAY_LOCAL_DIR", "/l");
+
         let table = [
             (
                 &none,
@@ -331,10 +337,12 @@ mod tests {
         for (flags, variables, there, expected) in table {
             assert_eq!(decide(flags, &variables, &there), expected);
         }
+
         let default = Connection { context: Some("default".into()), ..Default::default() };
         assert!(
             decide(&default, &[("DRAY_SERVER", "prod:1"), at], &local).contains("/l/scheduler-2")
         );
+
         let only_context = Connection { server: Vec::new(), ..context };
         assert!(decide(&only_context, &[at], &local).contains("require --server"));
         assert_eq!(decide(&only_context, &[("DRAY_SERVER", "a:1")], &[]), r#"["a:1"] /c/key.pem"#);
@@ -347,6 +355,7 @@ mod tests {
             socket: socket.map(PathBuf::from),
             ..Default::default()
         };
+
         for (flags, variables, local) in [
             (named(&[], None), &[][..], true),
             (named(&[], Some("/l/scheduler-1/api.sock")), &[("DRAY_SERVER", "a:1")], true),

@@ -61,6 +61,7 @@ pub(crate) fn resolve_with(
         flags.server =
             servers.iter().flat_map(|list| list.split(',')).map(|one| one.trim().into()).collect();
     }
+
     let name =
         flags.context.clone().or_else(|| variable("DRAY_CONTEXT").filter(|_| !flags.has_address()));
     let context = if name.is_none() && (flags.has_address() || variable("DRAY_LOCAL_DIR").is_some())
@@ -71,16 +72,19 @@ pub(crate) fn resolve_with(
         config.get(name.as_deref().unwrap_or(config.current()))?
     };
     let saved_dir = context.cert_dir.filter(|_| flags.socket.is_none());
+
     // Certificates on the command line may be for another cluster than the token. `--cert-dir` may
     // have only the CA's.
     let saved = context.token.filter(|_| flags.cert.is_none() && flags.cert_dir.is_none());
     let env = variable("DRAY_TOKEN").map(Token).filter(|_| flags.cert.is_none());
     flags.token = if flags.context.is_some() { saved } else { env.or(saved) };
     flags.saved_ca = context.ca;
+
     if !flags.has_address() {
         flags.server = context.servers;
         flags.socket = context.socket;
     }
+
     let uses_tls = flags.socket.is_none() && !flags.server.is_empty();
     let env_dir = variable("DRAY_CERT_DIR")
         .filter(|_| uses_tls && flags.saved_ca.is_none())
@@ -88,10 +92,12 @@ pub(crate) fn resolve_with(
     let cert_dir =
         if flags.context.is_some() { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
     flags.cert_dir = flags.cert_dir.or(cert_dir);
+
     let saved = context.namespace;
     let env = variable("DRAY_NAMESPACE");
     let namespace = if flags.context.is_some() { saved.or(env) } else { env.or(saved) };
     flags.default_namespace = namespace.as_deref().map(parse_namespace).transpose()?;
+
     Ok(flags)
 }
 

@@ -69,10 +69,12 @@ pub(crate) async fn report_when_deleted(
     if !is_deleted_asynchronously(deleted.kind) || deleted.names.is_empty() {
         return Ok(());
     }
+
     if wait.is_enabled() {
         let gone = async |out: &mut Printer| wait_until_deleted(client, deleted, out).await;
         with_timeout(client, "waiting for the deletion", out, gone).await?;
     }
+
     let kind = deleted.kind.singular();
     let done = if wait.is_enabled() { "deleted" } else { "is being deleted" };
     Ok(deleted.names.iter().try_for_each(|name| out.line(format_args!("{kind}/{name} {done}")))?)
@@ -99,6 +101,7 @@ pub(crate) async fn delete_objects(
         let can = can.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
         bail_usage!("cannot delete objects of kind {}; supported kinds: {can}", kind.singular());
     };
+
     let mut deleted = Vec::new();
     let mut code = ExitCode::SUCCESS;
     for name in &target.names {
@@ -119,6 +122,7 @@ pub(crate) async fn delete_objects(
             Err(error @ CallError::Unreachable { .. }) => return Err(error.into()),
         }
     }
+
     Ok((ObjectSelection { kind, names: deleted }, code))
 }
 
@@ -145,6 +149,7 @@ async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::
     if kind == ObjectKind::Node {
         return Ok("; a node is removed once its agent has stopped and it is marked lost".into());
     }
+
     let field = if kind == ObjectKind::Namespace { "namespace" } else { "workload" };
     let tasks = client.list::<Task>(&Selection::any_of(field, [name])).await?;
     let lost = tasks.into_iter().find(|task| task.phase() == TaskPhase::Unknown);
@@ -156,6 +161,7 @@ async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::
              delete node {node} --force`"
         )
     };
+
     Ok(lost.map(why).unwrap_or_default())
 }
 
@@ -186,8 +192,10 @@ pub(crate) async fn wait_until_deleted(
                 Err(error) if error.code() == Some(Code::NotFound) => break,
                 Err(error) => return Err(error.into()),
             }
+
             tokio::time::sleep(DELETION_POLL_INTERVAL).await;
         }
     }
+
     Ok(())
 }

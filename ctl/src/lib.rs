@@ -31,6 +31,7 @@ pub fn run() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(cli::complete::command)
         .var(cmd::completion::VARIABLE)
         .complete();
+
     let cli = cli::Cli::from_args();
     let mut out = output::Printer::standard();
     let runtime = match tokio::runtime::Runtime::new() {
@@ -41,6 +42,7 @@ pub fn run() -> ExitCode {
         }
     };
     let result = runtime.block_on(cli::run(cli, &mut out));
+
     // A thread blocked on reading the terminal can't be stopped, so don't wait for it.
     runtime.shutdown_background();
     result.unwrap_or_else(|error| out.failure(&error))

@@ -98,22 +98,26 @@ impl Machine {
             "! command -v clusterctl >/dev/null || command -v dray-node-agent || true".into(),
             "dpkg --print-architecture 2>/dev/null || true".into(),
         ];
+
         // The first separator skips what a login script prints.
         let script: String =
             questions.iter().map(|question| format!("printf '\\0'; {question}\n")).collect();
         let output = shell.run(&script, b"").await?;
         let answers: Vec<&str> = output.split('\0').skip(1).map(str::trim).collect();
+
         let [cluster, node, scheduler, connection, addresses, systemd, installed, architecture] =
             answers[..]
         else {
             bail!("unexpected output from {shell}");
         };
+
         let parse = |text: &str, path| {
             let table = (!text.is_empty()).then(|| text.parse::<Table>()).transpose();
             table.with_context(|| format!("failed to parse {path} on {shell}"))
         };
         let ssh_address =
             connection.split(' ').nth(2).and_then(|address| address.parse::<Ipv4Addr>().ok());
+
         Ok(Machine {
             cluster: (!cluster.is_empty()).then(|| cluster.into()),
             node: parse(node, AGENT_CONFIG)?,
@@ -160,6 +164,7 @@ impl Machine {
             (None, Some(_)) => format!("a cluster: it has {AGENT_CONFIG}"),
             _ => return Ok(()),
         };
+
         bail!(
             "{self} already belongs to {other}; remove it from there with `clusterctl node \
              remove`, or run `clusterctl leave` on it"
@@ -180,9 +185,11 @@ impl Machine {
             })?;
             step(out, format!("installing the packages on {self}"), self.install(&dir)).await?;
         }
+
         if flags.skip_checks || self.node.is_some() {
             return Ok(());
         }
+
         let findings = step(out, format!("checking {self}"), self.doctor()).await?;
         let problems = findings.iter().filter(|one| one.is_problem());
         let problems: String = problems.map(|one| format!("\n  {}", one.message)).collect();
@@ -190,6 +197,7 @@ impl Machine {
             problems.is_empty(),
             "{self} lacks what Dray needs; fix this, or add --skip-checks:{problems}"
         );
+
         Ok(())
     }
 
@@ -198,6 +206,7 @@ impl Machine {
             !self.architecture.is_empty(),
             "{self} has no dpkg; install the tarball (docs/install.md)"
         );
+
         let mut files = Vec::new();
         for package in PACKAGES {
             let path = find_package(dir, package, &self.architecture)?;
@@ -205,6 +214,7 @@ impl Machine {
                 .with_context(|| format!("failed to read {}", path.display()))?;
             files.push((format!("{package}.deb"), bytes));
         }
+
         let script = "export DEBIAN_FRONTEND=noninteractive
             install() { apt-get -qq --yes -o DPkg::Lock::Timeout=120 --no-install-recommends install ./*.deb >&2; }
             install 2>/dev/null || { dpkg --configure -a >&2; apt-get -qq update >&2; install; }";
@@ -263,6 +273,7 @@ impl Machine {
             ("scheduler_data", self.data_dir(Role::Scheduler)),
             ("key_file", path_in(&self.scheduler, "key_file", CLUSTER_KEY)),
         ];
+
         let assign = |(name, path): (&str, &str)| anyhow::Ok(format!("{name}={}\n", quote(path)?));
         let paths: String = paths.into_iter().map(assign).collect::<Result<_>>()?;
         self.shell.run(&format!("{paths}{LEAVE_SCRIPT}{function}"), b"").await.map(drop)
@@ -291,6 +302,7 @@ fn find_package(dir: &Path, package: &str, architecture: &str) -> Result<PathBuf
     let entries =
         std::fs::read_dir(dir).with_context(|| format!("failed to list {}", dir.display()))?;
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+
     match &names
         .filter(|name| name.starts_with(&prefix) && name.ends_with(&suffix))
         .collect::<Vec<_>>()[..]

@@ -55,14 +55,17 @@ pub(crate) fn load(
     for source in sources {
         problems.extend(manifests.add(&Arc::new(source)));
     }
+
     problems.extend(manifests.add_project(compose_files, compose, connection.namespace.as_deref()));
     problems.extend(manifests.all.iter_mut().flat_map(|manifest| manifest.qualify(connection)));
     problems.extend(duplicates(&manifests.all));
+
     if manifests.all.is_empty() && problems.is_empty() {
         let names: Vec<&str> = files.iter().map(|name| source::display_name(name)).collect();
         problems
             .push(ManifestProblem::in_file(&names.join(", "), "no manifests found; nothing to do"));
     }
+
     manifests.all.sort_by_key(|manifest| manifest.workload().is_some());
     if problems.is_empty() { Ok(manifests) } else { Err(ManifestProblems(problems)) }
 }
@@ -94,6 +97,7 @@ impl Manifest {
             if has_own { connection.namespace.as_deref() } else { Some(connection.namespace()) };
         let violations =
             qualify(&mut self.document.definition, namespace).err().map(|error| error.violations);
+
         violations
             .iter()
             .flatten()
@@ -161,6 +165,7 @@ fn duplicates(manifests: &[Manifest]) -> Vec<ManifestProblem> {
             problems.push(manifest.problem("metadata.name", &problem));
         }
     }
+
     problems
 }
 

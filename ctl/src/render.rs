@@ -42,6 +42,7 @@ impl Printer {
                 }
             }
         }
+
         Ok(())
     }
 }
@@ -64,12 +65,14 @@ pub(crate) fn table(objects: &[Object], style: PrintOptions<'_>) -> String {
     let mut heading = heading(first.kind(), style);
     let mut rows: Vec<_> = objects.iter().map(|object| row(object, style)).collect();
     let remarks: Vec<_> = objects.iter().map(|object| object.remark(style.now_ms)).collect();
+
     if !wide && remarks.iter().any(|remark| !remark.is_empty()) {
         heading.push("MESSAGE");
         for (row, remark) in rows.iter_mut().zip(remarks) {
             row.push(remark);
         }
     }
+
     plain(if style.headers { &heading } else { &[] }, rows)
 }
 
@@ -87,12 +90,14 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
     if style.format == Format::Wide {
         cells.extend(more);
     }
+
     if object.kind().namespacing() != Namespacing::None {
         cells.splice(..0, style.scope.column().map(|_| object.namespace().to_owned()));
         let spell = |item: &str| match item.split_once('/') {
             Some((kind, name)) => format!("{kind}/{}", style.scope.spell(name)),
             None => style.scope.spell(item),
         };
+
         for (title, cell) in heading(object.kind(), style).into_iter().zip(&mut cells) {
             if title == "NAME" {
                 *cell = object.name_in(style.scope);
@@ -101,9 +106,11 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
             }
         }
     }
+
     for cell in cells.iter_mut().filter(|cell| cell.is_empty()) {
         cell.push('-');
     }
+
     cells
 }
 

@@ -33,6 +33,7 @@ pub(crate) fn read_hidden() -> io::Result<String> {
     const CTRL_C: u8 = 3;
     const CTRL_D: u8 = 4;
     const ERASE: [u8; 2] = [8, 127];
+
     let _raw = RawMode::enter()?;
     let mut line = Vec::new();
     for key in io::stdin().lock().bytes() {
@@ -46,6 +47,7 @@ pub(crate) fn read_hidden() -> io::Result<String> {
             key => line.push(key),
         }
     }
+
     Err(io::ErrorKind::Interrupted.into())
 }
 

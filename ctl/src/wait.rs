@@ -72,6 +72,7 @@ impl<'a, T: Kind> WatchCache<'a, T> {
                     incoming.as_mut().unwrap_or(&mut self.objects).remove(object.name());
                 }
             }
+
             if self.incoming.is_none() {
                 return Ok(());
             }
@@ -91,6 +92,7 @@ pub(crate) async fn with_timeout<T>(
     if let Ok(ended) = tokio::time::timeout(limit, wait(out)).await {
         return ended;
     }
+
     let limit = humantime::format_duration(limit);
     match out.awaited() {
         "" => anyhow::bail!("timed out after {limit} {what}"),

@@ -66,6 +66,7 @@ fn applied(request: wire::ApplyRequest) -> wire::ApplyResponse {
         let Some(wire::document::Object::Workload(asked)) = document.object else {
             panic!("not a workload")
         };
+
         let workload =
             wire::Workload { status: workload_with("", false, false, "").status, ..asked };
         let change = wire::Change::Created.into();
@@ -73,6 +74,7 @@ fn applied(request: wire::ApplyRequest) -> wire::ApplyResponse {
             wire::ApplyWorkloadResponse { workload: Some(workload), change, ..Default::default() };
         wire::ApplyResult { result: Some(wire::apply_result::Result::Workload(response)) }
     };
+
     wire::ApplyResponse {
         pull: None,
         results: request.documents.into_iter().map(created).collect(),
@@ -85,6 +87,7 @@ fn write_fails_over_with_same_request_id() {
     let second = Recorder::default();
     let seen_first = first.clone();
     let seen_second = second.clone();
+
     let schedulers = Schedulers::new()
         .with_dead_socket()
         .with(Script {
@@ -105,6 +108,7 @@ fn write_fails_over_with_same_request_id() {
     let (code, out, err) = schedulers.run(&format!("apply --no-wait -f {file}"));
     assert_eq!((code, out.as_str(), err.as_str()), (0, "workload/redis created\n", ""));
     assert_eq!(first.all(), second.all());
+
     assert!(first.all().len() == 1 && !first.all()[0].is_empty());
 }
 
@@ -137,9 +141,11 @@ fn apply_changes_nothing_if_one_document_is_rejected() {
     let file = manifest(&schedulers, &["a", "b", "c"]);
     let (code, out, err) = schedulers.run(&format!("apply --no-wait -f {file}"));
     assert_eq!((code, out.as_str()), (1, ""));
+
     let first =
         format!("error: {file}:19:22: spec.template.containers[0].image: there is no such image\n");
     assert!(err.starts_with(&first), "{err}");
+
     assert_eq!(seen.all(), [3], "all documents must be in one atomic request");
 }
 
@@ -163,6 +169,7 @@ fn sent(index: u64, object: Watched) -> Result<(u64, Watched), Status> {
 /// Scripts a scheduler whose migration reaches phase `end` after the first watch stream breaks.
 fn migrating(end: wire::MigrationPhase, failure: &'static str, watches: &Recorder<u64>) -> Script {
     use Watched::{Migration, Synced};
+
     let watches = watches.clone();
     Script {
         create_migration: Box::new(|_| Ok(migration(wire::MigrationPhase::Reserved, ""))),
@@ -201,15 +208,18 @@ fn migrate_wait_survives_broken_watch() {
 fn piped_progress_has_no_duplicate_lines() {
     use Watched::Migration;
     use wire::MigrationPhase::{Cleaned, Converged, Reserved};
+
     let at = |(phase, round)| {
         let progress = Some(wire::TransferStatus { round, ..Default::default() });
         sent(0, Migration(wire::Migration { progress, ..migration(phase, "") }))
     };
+
     let script = Script {
         create_migration: Box::new(|_| Ok(migration(Reserved, ""))),
         watch: Box::new(move |_| [(Converged, 1), (Converged, 2), (Cleaned, 2)].map(at).into()),
         ..Default::default()
     };
+
     assert_eq!(
         Schedulers::new().with(script).run("migrate redis-0 --wait").2,
         "redis-0: converged\n"
@@ -224,6 +234,7 @@ fn migrate_wait_fails_on_abort() {
     assert_eq!(code, 1);
     assert!(out.ends_with("redis-0 is still running on node-1\n"), "{out}");
     assert!(err.contains("warning: migration/m-1 was aborted: cancelled by the user"), "{err}");
+
     let watches = Recorder::default();
     let script = migrating(wire::MigrationPhase::Aborted, "cancelled by the user", &watches);
     let (code, out, _) = Schedulers::new().with(script).run("migrate redis-0 --wait -o json");
@@ -234,6 +245,7 @@ fn migrate_wait_fails_on_abort() {
 #[test]
 fn migrate_group_sends_one_request_and_waits() {
     use Watched::{Migration, Synced};
+
     let recorded = Recorder::default();
     let requests = recorded.clone();
     let member = |name: &str, task: &str, phase| wire::Migration {
@@ -243,6 +255,7 @@ fn migrate_group_sends_one_request_and_waits() {
         ..migration(phase, "")
     };
     let both = move |phase| [member("m-1", "db-0", phase), member("m-2", "web-0", phase)];
+
     let schedulers = Schedulers::new().with(Script {
         create_group: Box::new(move |request| {
             requests.add((request.tasks, request.target, request.policy.unwrap_or_default()));
@@ -255,6 +268,7 @@ fn migrate_group_sends_one_request_and_waits() {
         }),
         ..Default::default()
     });
+
     let line = "migrate web-0 task/db-0 --group --to node-2 --wait --downtime-budget 50ms \
                 --on-timeout force";
     let (code, out, err) = schedulers.run(line);
@@ -264,6 +278,7 @@ fn migrate_group_sends_one_request_and_waits() {
         out.contains("db-0 migrated to node-2") && out.contains("web-0 migrated to node-2"),
         "{out}"
     );
+
     let (tasks, target, policy) = recorded.all().remove(0);
     assert_eq!((tasks, target.as_str()), (vec!["web-0".to_owned(), "db-0".to_owned()], "node-2"));
     assert_eq!((policy.downtime_budget.ms(), policy.on_timeout()), (50, wire::OnTimeout::Force));
@@ -290,11 +305,13 @@ fn migrate_reports_rejected_task_and_starts_the_rest() {
         Schedulers::new().with(script(asked.clone())).run("migrate --no-wait a-0 b-0 c-0");
     assert_eq!(asked.all(), ["a-0", "b-0", "c-0"]);
     assert_eq!(code, 1);
+
     assert!(
         out.contains("migration/m-a-0 started: a-0")
             && out.contains("migration/m-c-0 started: c-0"),
         "{out}"
     );
+
     assert!(err.contains("warning: cannot migrate b-0: b-0 does not run"), "{err}");
     assert!(err.contains("were still started: migration/m-a-0, migration/m-c-0"), "{err}");
     let (code, out, err) =
@@ -302,6 +319,7 @@ fn migrate_reports_rejected_task_and_starts_the_rest() {
     let json: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, json["items"].as_array().map(Vec::len)), (1, Some(0)), "{err}");
     assert!(err.contains("no migrations were started"), "{err}");
+
     let (code, out, err) = Schedulers::new().with(script(asked)).run("migrate --no-wait b-0");
     assert_eq!((code, out.as_str()), (1, ""));
     assert!(err.starts_with("error: b-0 does not run"), "{err}");
@@ -315,6 +333,7 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
             check: "Traced".into(),
             message: "a debugger is attached".into(),
         };
+
         wire::PreflightMigrationResponse {
             task: "redis-0".into(),
             source: "node-1".into(),
@@ -332,6 +351,7 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
             }),
         }
     };
+
     let script = |blocked| Script {
         preflight: Box::new(move |_| Ok(response(blocked))),
         ..Default::default()
@@ -341,6 +361,7 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
     assert!(out.starts_with("redis-0 can be migrated from node-1 to node-2 (dry run)\n"), "{out}");
     assert!(out.contains("3 processes with 64Mi of memory"), "{out}");
     assert!(out.contains("freeze time: about 60.0 ms, plus the last dirty pages"), "{out}");
+
     let (code, out, _) =
         Schedulers::new().with(script(true)).run("migrate redis-0 --dry-run -o json");
     let json: serde_json::Value = serde_json::from_str(&out).unwrap();
@@ -350,6 +371,7 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
 #[test]
 fn ctrl_c_stops_waiting_but_not_the_migration() {
     use Watched::{Migration, Synced};
+
     let begun = || migration(wire::MigrationPhase::PreCopy, "");
     let watched = Recorder::default();
     let watches = watched.clone();
@@ -364,12 +386,14 @@ fn ctrl_c_stops_waiting_but_not_the_migration() {
     let mut command = schedulers.clusterctl("migrate redis-0 --wait");
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_until(|| !watched.all().is_empty());
+
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     let output = child.wait_with_output().unwrap();
     let err = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(130), "{err}");
     assert!(err.contains("migration/m-1 is still in progress"), "{err}");
+
     assert!(err.contains("clusterctl cancel m-1"), "{err}");
 }
 
@@ -377,6 +401,7 @@ fn ctrl_c_stops_waiting_but_not_the_migration() {
 /// if `moves` is set, and blocked otherwise.
 fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> Script {
     use Watched::{Synced, Task};
+
     let running: Vec<_> =
         tasks.iter().filter(|(_, phase)| *phase == wire::TaskPhase::Running).collect();
     let migrating =
@@ -384,11 +409,13 @@ fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> S
     let why = |id: &str| wire::BlockedTask { task: id.into(), reason: "it never moves".into() };
     let blocked = running.iter().filter(|_| !can_migrate).map(|(id, _)| why(id)).collect();
     let plan = wire::DrainNodeResponse { migrating, blocked, ..Default::default() };
+
     let there = |(id, phase): &(&str, wire::TaskPhase)| {
         let metadata = named(id);
         let phase = (*phase).into();
         sent(0, Task(wire::Task { metadata, phase, node: "node-1".into(), ..Default::default() }))
     };
+
     Script {
         drain: Box::new(move |_| Ok(plan.clone())),
         watch: Box::new(move |_| tasks.iter().map(there).chain([sent(7, Synced)]).collect()),
@@ -399,11 +426,13 @@ fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> S
 #[test]
 fn drain_completes_when_no_task_is_running() {
     use wire::TaskPhase::{Exited, Running, Stopped};
+
     let ended = vec![("once-0", Exited), ("kept-0", Stopped)];
     let (code, out, err) =
         Schedulers::new().with(draining(ended.clone(), true)).run("drain node-1");
     assert_eq!((code, err.as_str()), (0, ""));
     assert!(out.ends_with("node/node-1 drained\n"), "{out}");
+
     let one_stays = ended.into_iter().chain([("fixed-0", Running)]).collect();
     let (code, _, err) =
         Schedulers::new().with(draining(one_stays, false)).run("drain node-1 --wait");
@@ -411,6 +440,7 @@ fn drain_completes_when_no_task_is_running() {
     assert!(err.contains("warning: fixed-0 is still on node-1: it never moves\n"), "{err}");
     assert!(!err.contains("kept-0") && !err.contains("once-0"), "{err}");
     assert!(err.contains("clusterctl restart"), "{err}");
+
     for (moves, expected) in [(true, 0), (false, 1)] {
         let schedulers = Schedulers::new().with(draining(vec![("web-0", Running)], moves));
         let (code, _, err) = schedulers.run("drain node-1 --dry-run");
@@ -435,6 +465,7 @@ fn drain_continues_after_client_stops_waiting() {
         code == 0 && out.starts_with("node/node-1 draining\n") && !out.contains("drained"),
         "{out}"
     );
+
     let (code, _, err) = Schedulers::new().with(script()).run("drain node-1 --timeout 2s");
     assert_eq!(code, 1);
     assert!(
@@ -443,6 +474,7 @@ fn drain_continues_after_client_stops_waiting() {
         ),
         "{err}"
     );
+
     let schedulers = Schedulers::new().with(script());
     let mut child = schedulers
         .clusterctl("drain node-1")
@@ -450,10 +482,12 @@ fn drain_continues_after_client_stops_waiting() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
+
     // Once clusterctl prints what it is waiting for, its Ctrl-C handler is installed.
     let mut stderr = std::io::BufReader::new(child.stderr.take().unwrap());
     let mut first = String::new();
     stderr.read_line(&mut first).unwrap();
+
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     let mut last = String::new();
@@ -462,6 +496,7 @@ fn drain_continues_after_client_stops_waiting() {
         last, "node/node-1 is still draining; to cancel, run `clusterctl uncordon node-1`\n",
         "after {first}"
     );
+
     assert_eq!(child.wait().unwrap().code(), Some(130));
 }
 
@@ -473,6 +508,7 @@ fn rebalance_prints_plan_and_projected_load() {
         before: shares(before),
         after: shares(after),
     };
+
     let script = || Script {
         rebalance: Box::new(move |request| {
             assert!(request.validate_only && request.max_migrations == Some(1), "{request:?}");
@@ -483,6 +519,7 @@ fn rebalance_prints_plan_and_projected_load() {
                 target: "node-3".into(),
                 ..Default::default()
             };
+
             Ok(wire::RebalanceResponse {
                 migrations: vec![wire::PlannedMigration {
                     migration: Some(migration),
@@ -500,6 +537,7 @@ fn rebalance_prints_plan_and_projected_load() {
     };
     let (code, out, err) =
         Schedulers::new().with(script()).run("rebalance --max-migrations 1 --dry-run");
+
     assert_eq!(
         out,
         "\
@@ -512,10 +550,12 @@ node-1   59%   49%         20%      20%
 node-3   0%    10%         20%      20%
 "
     );
+
     assert_eq!(
         (code, err.as_str()),
         (0, "reached the limit of --max-migrations 1; more tasks may benefit from migration\n")
     );
+
     let (_, json, _) =
         Schedulers::new().with(script()).run("rebalance --max-migrations 1 --dry-run -o json");
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -556,6 +596,7 @@ fn delete_continues_past_errors_and_reports_them() {
     let (code, out, err) = schedulers.run("delete a b c");
     assert_eq!((code, out.as_str()), (1, "workload/a deleted\nworkload/c deleted\n"));
     assert_eq!(err, "error: there is no workload b\n");
+
     let (code, _, err) = schedulers.run("delete task a-0");
     let why = "error: cannot delete objects of kind task; supported kinds: workloads, nodes, checkpoints, images, volumes, backupschedules, ippools, secrets, configs, namespaces, users\n";
     assert_eq!((code, err.as_str()), (2, why));
@@ -603,6 +644,7 @@ fn large_list_into_closed_pipe_succeeds() {
             } else {
                 String::new()
             };
+
             Ok(wire::ListEventsResponse {
                 items: vec![event.clone(); 5000],
                 next_page_token,
@@ -611,6 +653,7 @@ fn large_list_into_closed_pipe_succeeds() {
         }),
         ..Default::default()
     });
+
     let mut child = schedulers
         .clusterctl("get events")
         .stdout(Stdio::piped())
@@ -667,6 +710,7 @@ fn logs_of_multiple_tasks_are_prefixed() {
     });
     let (code, out, err) = schedulers.run("logs -l app=shop");
     assert_eq!((code, out.as_str()), (1, "[web-0] one\n[web-0] two\n[db-0] one\n[db-0] two\n"));
+
     assert!(err.contains("web-1: web-1 has no container"), "{err}");
 }
 
@@ -694,10 +738,12 @@ fn exec_restores_terminal_mode() {
         wait_until(|| {
             !tcgetattr(&terminal).unwrap().local_modes.contains(termios::LocalModes::ICANON)
         });
+
         if input.is_empty() {
             let pid = rustix::process::Pid::from_child(&child);
             rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         }
+
         master.write_all(input.as_bytes()).unwrap();
         assert_eq!(child.wait().unwrap().code(), code);
         let after = tcgetattr(&terminal).unwrap();
@@ -711,9 +757,11 @@ fn exec_restores_terminal_mode() {
 /// Opens a pseudoterminal of 40 rows by 100 columns, and returns its master and slave ends.
 fn terminal() -> (std::fs::File, std::fs::File) {
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
+
     let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&master).unwrap();
     unlockpt(&master).unwrap();
+
     let name = ptsname(&master, Vec::new()).unwrap().into_string().unwrap();
     let open = |name: String| {
         use std::os::unix::fs::OpenOptionsExt;
@@ -723,6 +771,7 @@ fn terminal() -> (std::fs::File, std::fs::File) {
     let terminal = open(name);
     let size = termios::Winsize { ws_row: 40, ws_col: 100, ws_xpixel: 0, ws_ypixel: 0 };
     tcsetwinsize(&terminal, size).unwrap();
+
     (master.into(), terminal)
 }
 

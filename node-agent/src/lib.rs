@@ -112,6 +112,7 @@ pub fn run(options: &Options) -> Result<()> {
     if options.check {
         return Ok(());
     }
+
     // A core dump would contain secrets and the memory of migrated tasks.
     nix::sys::prctl::set_dumpable(false).context("failed to disable core dumps")?;
     dray_pki::tls::install_crypto();
@@ -120,11 +121,13 @@ pub fn run(options: &Options) -> Result<()> {
         .enable_all()
         .build()
         .context("failed to start the async runtime")?;
+
     let ended = if options.drain {
         runtime.block_on(leader::shutdown::drain(&config))
     } else {
         runtime.block_on(serve(config))
     };
+
     // Don't wait for blocking threads: some wait for containers, which keep running.
     runtime.shutdown_background();
     ended
@@ -138,20 +141,24 @@ async fn serve(config: Config) -> Result<()> {
     let images = Images::new(&machine, &node);
     let checkpoints = Checkpoints::open(&machine, &node)?;
     let source = MigrationSource::new(&machine, &node, &checkpoints, &transfers);
+
     let catalog = Catalog::open(&machine);
     let policy = PolicyEnforcer::new(&catalog);
     let lifecycle = Lifecycle::new(&contact, &images, &source, &policy);
     let target = MigrationTarget::new(&lifecycle, &checkpoints, &transfers);
     announce_start(&machine, &node);
+
     let secret_updates = lifecycle.secrets.clone().run_updater();
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
     let parts = ActionContext { lifecycle, source, target, probe_locks: ProbeLocks::default() };
     let actor = NodeActor::restore(parts.clone(), channels).await?;
     checkpoint::scan_store(&checkpoints).await?;
+
     let volumes = VolumeService::new(&machine, &node);
     let (usage, samples) = (watch::Sender::default(), usage::RecentSamples::default());
     let measuring =
         usage::run_sampler(machine.clone(), node.clone(), usage.clone(), samples.clone());
+
     let session = leader::SessionContext {
         machine: machine.clone(),
         node: node.clone(),
@@ -159,6 +166,7 @@ async fn serve(config: Config) -> Result<()> {
         store: actor.store(),
         deregistration: policy.deregistration.clone(),
     };
+
     let floating_ips = FloatingIps::new(&machine, &node, &contact);
     let probes = probe::run_probes(Prober::new(&machine, &node, &parts.probe_locks), actor.runs());
     let ActionContext { source, target, probe_locks, .. } = parts;
@@ -177,6 +185,7 @@ async fn serve(config: Config) -> Result<()> {
     };
     let conditions = NodeConditions::new(&agent.machine, &agent.node, &catalog, &agent.contact);
     let report_sources = report_sources(&actor, &agent, (&transfers, &conditions), usage);
+
     // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and
     // the agent exits. Unlike `select!`, this polls only the future that was woken.
     let mut loops = FuturesUnordered::from_iter([
@@ -202,6 +211,7 @@ async fn serve(config: Config) -> Result<()> {
         agent.volumes.run().map(Ok).boxed_local(),
         terminated().boxed_local(),
     ]);
+
     loops.select_next_some().await
 }
 
@@ -240,6 +250,7 @@ fn report_sources(
 /// Waits for SIGTERM or SIGINT.
 async fn terminated() -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
+
     let mut terminate =
         signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
     let mut interrupt =
@@ -249,5 +260,6 @@ async fn terminated() -> Result<()> {
         _ = interrupt.recv() => {}
     }
     tracing::info!("shutting down; containers keep running");
+
     Ok(())
 }

@@ -98,6 +98,7 @@ impl Machine {
         searchable_dir(&run_dir)?;
         private_dir(&dir("previous"))?;
         private_dir(&dir("volumes"))?;
+
         // An incoming container's shim already has its own mount namespace when its volumes are
         // mounted, so the mounts must propagate.
         share_mounts(&dir("volumes"))?;
@@ -105,6 +106,7 @@ impl Machine {
         let cgroups = CgroupRoot::discover(&config.cgroup)
             .context("failed to discover the cgroup hierarchies")?;
         cgroups.ensure().context("failed to create the agent's cgroup")?;
+
         if let Err(error) = cgroups.cgroup().confine_devices() {
             tracing::warn!(
                 "failed to restrict device access by cgroup; only the containers' mounts restrict \
@@ -112,17 +114,20 @@ impl Machine {
                 anyhow!(error)
             );
         }
+
         ids::ensure_unchanged(&config)?;
         let limits = NodeLimits::from_config(&config)?;
         let mut about = about(&config, &limits, &version.unwrap_or_default(), layout(&cgroups))?;
         let is_encrypted = config.encryption == Encryption::Wireguard;
         about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
         about.capabilities.addresses = dray_network::machine_addresses().await?;
+
         if is_encrypted {
             let encrypted = ensure_encryption(config.underlay_ip, config.vxlan.port).await;
             about.capabilities.public_key =
                 encrypted.context("failed to set up WireGuard encryption between nodes")?;
         }
+
         let machine = Machine(Arc::new(Facilities {
             about,
             shares: watch::Sender::new(Shares::read(&config)),
@@ -139,6 +144,7 @@ impl Machine {
             config,
         }));
         machine.reserve_devices()?;
+
         Ok(machine)
     }
 
@@ -161,19 +167,23 @@ impl Machine {
             port: self.config.vxlan.port,
             is_encrypted: self.config.encryption == Encryption::Wireguard,
         };
+
         let make = || async {
             ids::check(self.config.first_id, addressing.cidr)?;
             anyhow::Ok((addressing, NodeNetwork::ensure(spec).await?))
         };
+
         let (joined, _) = self
             .network
             .get_or_try_init(make)
             .await
             .context("failed to set up the node's network")?;
+
         anyhow::ensure!(
             *joined == addressing,
             "the cluster assigned this node a different address: restart the agent"
         );
+
         Ok(())
     }
 

@@ -11,6 +11,7 @@ fn main() -> ExitCode {
     if let Some(code) = dray_runtime::dispatch(std::env::args_os()) {
         return code;
     }
+
     dray_runtime::limit_malloc_arenas();
     // At `info`, the DNS server would log every query.
     dray_telemetry::install("info,hickory_server=warn");

@@ -72,16 +72,19 @@ impl NodeActor {
         if let Some(place) = state.membership.place {
             machine.join(place).await?;
         }
+
         channels.assignment.send_replace(state.assignment.clone());
         if let Err(error) = machine.blocking(thaw_all).await {
             tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
         }
+
         if let Err(error) = machine.blocking(|_| Ok(dray_volume::remove_stale_traces()?)).await {
             tracing::warn!(
                 "failed to remove the ftrace instances that an earlier agent used to track volume \
                  writes: {error:#}"
             );
         }
+
         crate::instance::reset_priorities(&machine, &parts.lifecycle.node);
         let observed = adopt::adopt(&parts, &state.assignment).await?;
         Ok(NodeActor {
@@ -120,6 +123,7 @@ impl NodeActor {
             if self.persist_retry_at_ms.is_some_and(|at_ms| at_ms <= unix_ms()) {
                 self.persist().await;
             }
+
             let wake = self.act().into_iter().chain(self.persist_retry_at_ms).min();
             let wait = Duration::from_millis(wake.unwrap_or(0).saturating_sub(unix_ms()).max(1));
             let message = tokio::select! {
@@ -156,6 +160,7 @@ impl NodeActor {
                 let _ = reply.send(self.receive(migration, &source));
             }
         }
+
         Ok(())
     }
 
@@ -239,9 +244,11 @@ impl NodeActor {
             }
             return;
         }
+
         tracing::info!(instance = %id, action = perform::name(&action), "starting action");
         let cancel = CancellationToken::new();
         self.cancels.insert(id.clone(), cancel.clone());
+
         tokio::spawn(perform::perform(self.parts.clone(), id, action, cancel));
     }
 

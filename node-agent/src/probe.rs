@@ -88,6 +88,7 @@ pub(crate) async fn run_probes(prober: Prober, mut runs: watch::Receiver<BTreeSe
                 .entry(run)
                 .or_insert_with_key(|(id, _)| spawn_probes(prober.clone(), id.clone()));
         }
+
         if runs.changed().await.is_err() {
             return;
         }
@@ -119,6 +120,7 @@ pub(crate) async fn init_health(
     for (member, own) in probed_containers(id, task).filter(|(member, _)| is_new(member)) {
         all = init_container_health(machine, &member, &own).await;
     }
+
     all
 }
 
@@ -150,11 +152,13 @@ pub(crate) async fn until_ready(
         ..ContainerProbes::default()
     };
     let Some(probe) = &probes.ready else { return Ok(()) };
+
     let mut results = ProbeResults::new(unix_ms());
     loop {
         if let Some(result) = probe_once(prober, member, own, probe).await {
             results.record(ProbeKind::Readiness, probe, result, unix_ms());
         }
+
         match results.status(&probes) {
             HealthStatus::Ready => return Ok(()),
             HealthStatus::Unhealthy { reason } => anyhow::bail!(reason),
@@ -203,6 +207,7 @@ async fn probes(machine: &Machine, task: &TaskAssignment) -> Result<ContainerPro
 /// of one minute: image authors don't expect a slow start to get the container killed.
 fn from_healthcheck(check: Healthcheck) -> Probe {
     const DOCKER_DEFAULT: Duration = Duration::from_secs(30);
+
     Probe {
         check: ProbeCheck::Exec { command: check.command },
         interval: check.interval.unwrap_or(DOCKER_DEFAULT).max(MIN_IMAGE_PROBE_INTERVAL),
@@ -236,11 +241,13 @@ async fn probe_container(
     let separately = !id.is_main() && restarts_separately(&task.template.restart);
     let known = load_health(&prober.machine, id);
     let mut results = known.map_or_else(|| ProbeResults::resume(unix_ms()), |known| known.results);
+
     let report = async |results: &ProbeResults| {
         let status =
             record_result(&prober.machine, id, &HealthRecord::new(results, &probes, separately));
         prober.node.send_event(&id.instance, InstanceEvent::HealthChanged(status)).await;
     };
+
     if let Some(hook) = probes.post_start.as_ref().filter(|_| results.post_start.is_none()) {
         results.post_start =
             Some(hooks::run_post_start(&prober.machine, &prober.locks, (id, &task), hook).await);
@@ -250,6 +257,7 @@ async fn probe_container(
         results.since_ms = unix_ms();
         report(&results).await;
     }
+
     let schedule = |kind| {
         let probe = probes.get(kind)?.clone();
         let at = Instant::now() + initial_delay(&id.instance, &results, kind, &probe);
@@ -257,6 +265,7 @@ async fn probe_container(
     };
     let mut all: Vec<_> =
         [ProbeKind::Readiness, ProbeKind::Liveness].into_iter().filter_map(schedule).collect();
+
     loop {
         let Some(due) = all.iter_mut().min_by_key(|due| due.at) else { return Ok(()) };
         sleep_until(due.at).await;
@@ -265,9 +274,11 @@ async fn probe_container(
             due.at = asked_at + FROZEN_RETRY_DELAY;
             continue;
         };
+
         if id.finished(&prober.machine).is_some() {
             return Ok(());
         }
+
         let before = results.clone();
         results.record(due.kind, &due.probe, result, unix_ms());
         due.at = asked_at + results.next_interval(due.kind, &due.probe, unix_ms());
@@ -301,11 +312,13 @@ async fn probe_once(
     if check::is_frozen(&prober.machine, id) {
         return None;
     }
+
     let asking = timeout(
         probe.timeout,
         check::run_check(&prober.machine, (id, task.ip), &probe.check, guard),
     );
     tokio::pin!(asking);
+
     let result = match timeout(PROBE_PERMIT_DURATION, &mut asking).await {
         Ok(result) => result,
         Err(_) => {

@@ -323,6 +323,7 @@ impl PeerService for AgentService {
                     .into_iter()
                     .map(|address| (address, 1)),
             );
+
             Ok(passing)
         };
         let passing = self.machine.blocking(count).await;

@@ -51,6 +51,7 @@ impl Reason {
             }
             details.add_bad_request_violation(field, problem);
         }
+
         self.with_details(invalid.to_string(), details)
     }
 

@@ -66,10 +66,12 @@ mod tests {
         for us in [0, 1, 999_999, 1_766_289_600_123_456] {
             assert_eq!(from_us::<Option<Timestamp>>(us).us(), us);
         }
+
         assert_eq!(from_ms::<Option<Duration>>(0), None);
         assert_eq!(duration(std::time::Duration::ZERO), Some(Duration::default()));
         assert_eq!(from_ms::<Option<Timestamp>>(u64::MAX).ms() / 1000, SECONDS_MAX);
         assert_eq!(Some(Duration { seconds: -5, nanos: -1 }).us(), 0);
+
         assert_eq!(Some(Duration { seconds: i64::MAX, nanos: 0 }).us(), u64::MAX);
     }
 }

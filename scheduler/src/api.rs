@@ -118,6 +118,7 @@ impl Api {
                 routes.add_service(PerUser { api: self.clone(), serve });
             )+};
         }
+
         add!(
             apply_service_server::ApplyServiceServer,
             backup_schedule_service_server::BackupScheduleServiceServer,
@@ -142,15 +143,19 @@ impl Api {
             volume_service_server::VolumeServiceServer,
             workload_service_server::WorkloadServiceServer
         );
+
         let secrets = NodeSecretServiceServer::new(self.clone())
             .max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(secrets, nodes_only));
+
         let access = AccessServiceServer::new(self.clone())
             .max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(access, nodes_only));
+
         let shutdown = ShutdownServiceServer::new(self.clone())
             .max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(shutdown, nodes_only));
+
         routes.add_service(join::server(self.clone()));
     }
 

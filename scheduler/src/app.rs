@@ -58,6 +58,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let cluster = Cluster::new(handle, peers, &config, vault);
     let renewing = trust::renew_own(cluster.clone(), credentials.clone())?;
     membership::check_start(&cluster, &config.data_dir).await?;
+
     let sessions = SessionRegistry::new(config.timing.liveness());
     let stop = CancellationToken::new();
     // Also stops the servers if startup fails.
@@ -69,6 +70,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         AuditLog::start(&config.data_dir).context("failed to start the audit log's thread")?;
     let api = Api::new(cluster.clone(), credentials.clone(), transfers.clone(), audit.clone());
     let pull = api.clone().puller();
+
     let services = Services {
         cluster: cluster.clone(),
         sessions: sessions.clone(),
@@ -80,6 +82,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         health: HealthReporter::new(),
     };
     services.health.set_service_status("", ServingStatus::NotServing).await;
+
     let mut tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stop.clone())?);
     let unix = tokio::spawn(services.serve_unix(&config.unix_socket, stop.clone())?);
     let mut background = JoinSet::new();
@@ -92,6 +95,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(trust::finish_rotations(cluster.clone()));
     background.spawn(endpoints.run());
     background.spawn(health::report(cluster.clone(), services.health.clone()));
+
     background.spawn(
         MaintenanceController {
             cluster: cluster.clone(),
@@ -100,6 +104,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         }
         .run(),
     );
+
     background
         .spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
     background.spawn(IngressController { cluster: cluster.clone(), agents: agents.clone() }.run());
@@ -108,11 +113,13 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         config.state_backup.clone(),
         config.data_dir.clone(),
     ));
+
     let planning = config.planning();
     background.spawn(
         Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run(),
     );
     tracing::info!(id = config.id, listen = %config.listen, "serving");
+
     let ended = tokio::select! {
         ended = wait_for_shutdown(failure) => ended,
         served = &mut tcp => return served?,
@@ -121,11 +128,13 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     if ended.is_ok() {
         transfer_leadership(&cluster).await;
     }
+
     stop.cancel();
     // Streams don't end on their own, so shutdown doesn't wait for them. Agent sessions do end: the
     // leader loop redirects the agents before it is aborted.
     let _ = timeout(SHUTDOWN_GRACE, futures::future::join(tcp, unix)).await;
     background.abort_all();
+
     ended
 }
 
@@ -148,6 +157,7 @@ async fn start_replica(
         .ok()
         .context("failed to generate a random nonce")?;
     let nonce = u64::from_ne_bytes(nonce.expose());
+
     let setup = consensus::RaftConfig {
         id: config.id,
         cidr: config.cluster_cidr,
@@ -167,6 +177,7 @@ async fn start_replica(
         Some(cluster) => tracing::info!(%cluster, last_term, last_index, "opened the Raft log"),
         None => tracing::warn!("{}", ReadError::Uninitialized),
     }
+
     let committed = replica.committed();
     let tick = config.timing.tick();
     let (handle, mut failure) = host::start(host::HostParts { replica, log, peers, tick })?;
@@ -185,6 +196,7 @@ async fn wait_for_shutdown(failure: oneshot::Receiver<HostError>) -> Result<()> 
         signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
     let mut interrupt =
         signal(SignalKind::interrupt()).context("failed to install the SIGINT handler")?;
+
     tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),

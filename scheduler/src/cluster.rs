@@ -133,6 +133,7 @@ impl Cluster {
                 }
                 lead().await;
             };
+
             tokio::select! {
                 () = leading => {}
                 _ = raft_status.wait_for(|now| !now.is_leader || now.term != term) => {}
@@ -311,6 +312,7 @@ impl Cluster {
         if needs <= current {
             return Ok(());
         }
+
         let behind =
             self.statuses().await.into_iter().filter_map(|one| upgrade_blocker(&one, needs));
         let behind = behind.collect::<Vec<_>>().join(", ");
@@ -461,9 +463,11 @@ async fn retry_proposal<F: Future<Output = Result<Reply, ProposeError>>>(
             Err(ProposeError::Overloaded) if unknown => {}
             done => return done,
         }
+
         if Instant::now() > deadline {
             return Err(if unknown { ProposeError::Unknown } else { ProposeError::NoLeader });
         }
+
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
@@ -474,6 +478,7 @@ pub fn upgrade_blocker(status: &VoterStatus, current: ClusterVersion) -> Option<
     if !status.reachable {
         return Some(format!("scheduler {id} is unreachable"));
     }
+
     let supported = ClusterVersion::from_number(status.cluster_version);
     let version = &status.version;
     (supported < current)
@@ -513,6 +518,7 @@ mod tests {
             status(true, "0.2.0", 1),
             Some("scheduler 2 (0.2.0) supports cluster versions up to 1"),
         );
+
         check(status(false, "", 0), Some("scheduler 2 is unreachable"));
     }
 }

@@ -103,6 +103,7 @@ impl MigrationLimits {
         if self.per_link == Some(0) {
             return Err("migrations.per_link: must be at least 1".into());
         }
+
         match self.nodes.iter().find(|(_, most)| **most == 0) {
             Some((node, _)) => Err(format!("migrations.nodes.{node}: must be at least 1")),
             None => Ok(()),
@@ -231,6 +232,7 @@ impl Config {
             absolute(key, given.unwrap_or(default.into()))
         };
         let data_dir = path("data_dir", file.data_dir, installed::SCHEDULER_DATA_DIR)?;
+
         let config = Config {
             id: file.id,
             state_backup: StateBackup {
@@ -256,9 +258,11 @@ impl Config {
         };
         config.timing.check()?;
         config.migrations.check()?;
+
         if config.id == 0 {
             return Err("id: must be at least 1".into());
         }
+
         let lifetimes = [config.timing.heartbeat_ms.saturating_mul(3), CERTIFICATE_LIFETIME_MAX_MS];
         let [shortest, longest] = lifetimes.map(Duration::from_millis);
         if !(shortest..=longest).contains(&config.certificate_lifetime) {
@@ -267,15 +271,18 @@ impl Config {
                     .into(),
             );
         }
+
         if config.state_backup.interval < Duration::from_secs(1) {
             return Err("state_backup.interval: must be at least 1s".into());
         }
+
         if config.advertise.ip().is_unspecified() {
             return Err(format!(
                 "advertise: must be an address that others can reach, not {}",
                 config.advertise
             ));
         }
+
         Ok(config)
     }
 
@@ -298,6 +305,7 @@ fn max_cluster_version(configured: Option<u32>) -> Result<ClusterVersion, String
     } else {
         ClusterVersion::LATEST
     };
+
     match configured.map(ClusterVersion::from_number) {
         Some(version) if version < ClusterVersion::FIRST => {
             Err(format!("cluster_version_max: must be at least {}", ClusterVersion::FIRST))
@@ -342,6 +350,7 @@ mod tests {
         let config = check(GOOD).unwrap();
         assert_eq!(config.advertise, config.listen);
         assert_eq!(config.timing, Timing { tick_ms: 100, ..Timing::default() });
+
         let planning = config.planning();
         assert_eq!((planning.migrations_per_node, planning.node_migration_limits.len()), (4, 1));
         assert_eq!(planning.migrations_per_link, Some(3));

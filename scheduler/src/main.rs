@@ -39,18 +39,21 @@ fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     dray_telemetry::install("info,raft=warn");
     dray_pki::tls::install_crypto();
+
     // A core dump would contain the key that encrypts all secrets.
     set_dumpable_behavior(DumpableBehavior::NotDumpable).context("failed to disable core dumps")?;
     let config = Config::load(&args.config)?;
     if args.check {
         return Ok(ExitCode::SUCCESS);
     }
+
     let raft_runtime = Builder::new_multi_thread()
         .worker_threads(RAFT_THREADS)
         .thread_name("links")
         .enable_all()
         .build()
         .context("failed to start the async runtime for Raft traffic")?;
+
     let runtime = Runtime::new().context("failed to start the main async runtime")?;
     match runtime.block_on(app::run(config, raft_runtime.handle())) {
         Err(error) if error.is::<Removed>() => {

@@ -47,6 +47,7 @@ impl Exporter {
                         .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
                 })
             };
+
         let json = "application/json";
         Router::new()
             .route(PATH, serve(dray_telemetry::CONTENT_TYPE, Exporter::scrape))
@@ -64,28 +65,33 @@ impl Exporter {
         let status = raft.status();
         raft.instruments().clone().add_to(&mut scrape);
         scrape.add("dray_raft_is_leader", "Whether this scheduler is the leader", status.is_leader);
+
         scrape.add(
             "dray_raft_has_leader",
             "Whether this scheduler knows a leader",
             status.leader.is_some(),
         );
+
         scrape.add("dray_raft_term", "The Raft term, which each election increments", status.term);
         scrape.add(
             "dray_raft_last_index",
             "Index of the last entry in this scheduler's log",
             raft.last_entry().1,
         );
+
         scrape.add("dray_raft_applied_index", "Index of the last applied entry", state.applied());
         scrape.add(
             "dray_raft_voters",
             "Number of voting schedulers",
             state.members().voters().count(),
         );
+
         scrape.add(
             "dray_cluster_on_hold",
             "Whether the cluster refuses changes",
             state.identity().is_on_hold(),
         );
+
         self.add_backups(&mut scrape);
         // Only one scheduler describes the cluster, so that sums are right.
         if status.is_leader {
@@ -95,6 +101,7 @@ impl Exporter {
             });
             cluster::add(&mut scrape, state, usage, now_ms);
         }
+
         scrape.into_text()
     }
 
@@ -107,6 +114,7 @@ impl Exporter {
             "When this scheduler last backed up the cluster's state, or 0",
             is_enabled.then(|| newest.unwrap_or_default().as_secs()),
         );
+
         scrape.add(
             "dray_state_backup_interval_seconds",
             "Time between backups of the cluster's state",

@@ -81,6 +81,7 @@ impl Services {
             listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
         let accepting = self.credentials.clone().accept(listener, queues);
         let mut builder = self.user_routes();
+
         let cluster = || self.cluster.clone();
         let transfers = || self.transfers.clone();
         let sessions = SessionService {
@@ -95,6 +96,7 @@ impl Services {
                 .server(),
         );
         builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
+
         let router = self.router(builder);
         let serve = |mut accepted: mpsc::Receiver<AcceptedConnection>| {
             let router = router.clone();
@@ -112,6 +114,7 @@ impl Services {
             }
         };
         let to_schedulers = raft_runtime.spawn(serve(from_schedulers));
+
         let to_others = serve(from_others);
         Ok(async move {
             tokio::select! {
@@ -154,10 +157,12 @@ impl Services {
         let mut builder = Routes::builder();
         let health = HealthServer::new(HealthService::from_health_reporter(self.health.clone()));
         builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
+
         let cluster = self.cluster.clone();
         let transfers = self.transfers.clone();
         Api::new(cluster, self.credentials.clone(), transfers, self.audit.clone())
             .add_to(&mut builder);
+
         builder
     }
 
@@ -185,16 +190,19 @@ fn bind(path: &Path) -> Result<UnixListener> {
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
         bail!("socket {} is in use by another process", path.display());
     }
+
     let new = PathBuf::from(format!("{}.new", path.display()));
     if let Err(error) = std::fs::remove_file(&new)
         && error.kind() != std::io::ErrorKind::NotFound
     {
         return Err(error).with_context(|| format!("failed to remove {}", new.display()));
     }
+
     let listener = UnixListener::bind(&new)
         .with_context(|| format!("failed to listen on {}", new.display()))?;
     std::fs::set_permissions(&new, Permissions::from_mode(0o600))
         .and_then(|()| std::fs::rename(&new, path))
         .with_context(|| format!("failed to create socket {}", path.display()))?;
+
     Ok(listener)
 }

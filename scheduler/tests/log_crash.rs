@@ -43,10 +43,12 @@ fn check(directory: &Path) -> (RaftLog, u64) {
     for (index, bytes) in (first..).zip(&held.entries) {
         assert!(*bytes == content(index), "entry {index} differs");
     }
+
     let next = first + held.entries.len() as u64;
     assert!(
         held.hard_state.is_none_or(|commit| u64::from_le_bytes(commit.try_into().unwrap()) < next)
     );
+
     (log, next)
 }
 
@@ -63,6 +65,7 @@ fn child() {
         log.save(Persist { entries, hard_state, ..Persist::default() }).unwrap();
         writeln!(out, "durable {}", next + batch - 1).unwrap();
         next += batch;
+
         if next % COMPACTION_INTERVAL < batch {
             let snapshot = Some((next - 6).to_le_bytes().to_vec().into());
             log.save(Persist {
@@ -92,6 +95,7 @@ fn crash(directory: &Path, after: Duration) -> u64 {
     std::thread::sleep(after);
     child.kill().unwrap();
     child.wait().unwrap();
+
     reader.join().unwrap()
 }
 
@@ -100,6 +104,7 @@ fn acknowledged_entries_survive_crashes() {
     if std::env::var_os(DIRECTORY).is_some() {
         return;
     }
+
     let directory = tempfile::tempdir().unwrap();
     let random = RandomState::new();
     let mut acknowledged = 0;
@@ -108,6 +113,7 @@ fn acknowledged_entries_survive_crashes() {
         if n >= CRASHES && acknowledged > CRASHES {
             break;
         }
+
         let after = Duration::from_millis(10) + Duration::from_micros(random.hash_one(n) % 60_000);
         acknowledged = crash(directory.path(), after).max(acknowledged);
         let (_, next) = check(directory.path());
@@ -116,5 +122,6 @@ fn acknowledged_entries_survive_crashes() {
             "crash {n} after {after:?}: {acknowledged} was durable, {next} is next"
         );
     }
+
     assert!(acknowledged > CRASHES, "the writers made too little progress: {acknowledged} entries");
 }

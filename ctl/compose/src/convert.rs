@@ -53,6 +53,7 @@ pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Proje
     };
     let converted = workloads(&mut cx);
     let (workloads, inactive) = cx.report.keep(converted).unwrap_or_default();
+
     let of = |wanted| {
         cx.objects
             .iter()
@@ -61,11 +62,13 @@ pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Proje
             .collect()
     };
     let secrets = of(DataKind::Secret);
+
     let configs = of(DataKind::Config);
     let origin = merged.root.find("name").unwrap_or(&merged.root);
     let mut namespace = origin.with_keys(&[("apiVersion", "dray/v1"), ("kind", "Namespace")]);
     namespace.set("metadata.name", origin.with_text(&merged.name));
     namespace.set("metadata.labels", origin.with_keys(&[(PROJECT_LABEL, &merged.name)]));
+
     Project {
         name: merged.name.clone(),
         namespace: Manifest(namespace),
@@ -87,6 +90,7 @@ fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     let groups = groups::all(&services)?;
     let mut workloads = Vec::new();
     let mut inactive = Vec::new();
+
     for group in &groups {
         match group.main() {
             Some(main) => workloads.push(Workload {
@@ -96,6 +100,7 @@ fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
             None => inactive.push(group.name.clone()),
         }
     }
+
     check_conflicts(&workloads, cx.report)?;
     sort_by_waits(&mut workloads);
     Ok((workloads, inactive))
@@ -115,12 +120,14 @@ fn check_conflicts(workloads: &[Workload], report: &mut Diagnostics) -> Result {
             );
         }
     }
+
     let mut owners = BTreeMap::new();
     for (what, node) in &claims {
         if let Some(first) = owners.insert(what, node) {
             report.error(node, format!("{what} is already used by {}", first.location));
         }
     }
+
     Ok(())
 }
 
@@ -150,6 +157,7 @@ fn manifest(
     let mut spec = cx.run(deploy::STEPS, main);
     let connected = network::connect(cx, group, groups, &mut spec);
     cx.report.keep(connected);
+
     let mut containers = Vec::new();
     for service in group.containers() {
         containers.push((service, cx.run(container::STEPS, service)));
@@ -158,13 +166,16 @@ fn manifest(
         }
         merge(manifest.slot_at("metadata.labels"), cx.run(&[deploy::labels], service));
     }
+
     add_containers(&mut spec, group, containers);
     for extra in group.active().filter_map(|service| service.node.find("x-dray")) {
         merge(&mut spec, extra.clone());
     }
+
     group.check(main, &spec, cx.report);
     *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) = main.node.with_text(&cx.merged.name);
     manifest.set("spec", spec);
+
     Manifest(manifest)
 }
 
@@ -181,12 +192,14 @@ fn add_containers(
         container.remove("healthcheck");
         spec.push("template.initContainers", container);
     }
+
     let awaited = others.iter().filter(|(service, _)| group.is_awaited(service));
     for name in
         awaited.filter_map(|(_, container)| container.find("name").cloned()).collect::<Vec<_>>()
     {
         others[0].1.push("dependsOn", name);
     }
+
     for (_, container) in others {
         spec.push("template.containers", container);
     }

@@ -244,9 +244,11 @@ impl Node {
         if !matches!(self.value, Value::Map(_)) {
             self.value = Value::Map(Vec::new());
         }
+
         let Value::Map(entries) = &mut self.value else {
             unreachable!("the value was just set to a map")
         };
+
         let at = entries.iter().position(|(name, _)| name == key).unwrap_or_else(|| {
             entries.push((key.into(), null));
             entries.len() - 1

@@ -45,11 +45,13 @@ pub fn files_in(dir: &Path) -> Vec<PathBuf> {
             ("docker-compose", "yml"),
             ("docker-compose", "yaml"),
         ];
+
         names
             .iter()
             .map(|(stem, ending)| dir.join(format!("{stem}{infix}.{ending}")))
             .find(|path| path.is_file())
     };
+
     find("").map_or(Vec::new(), |main| [main].into_iter().chain(find(".override")).collect())
 }
 
@@ -75,6 +77,7 @@ pub(crate) fn project(
     for (path, text) in files {
         documents.extend(parse(path, text, &dir)?);
     }
+
     let chosen =
         options.name.as_ref().or(variables.get(NAME_VARIABLE)).filter(|name| !name.is_empty());
     let name = match (chosen, documents.iter().rev().find_map(|document| document.find("name"))) {
@@ -85,12 +88,14 @@ pub(crate) fn project(
         (None, None) => dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase(),
     };
     variables.insert(NAME_VARIABLE.into(), name.clone());
+
     let profiles = match variables.get("COMPOSE_PROFILES").filter(|_| options.profiles.is_empty()) {
         Some(list) => {
             list.split(',').map(str::trim).filter(|name| !name.is_empty()).map(Into::into).collect()
         }
         None => options.profiles.clone(),
     };
+
     let root = Reader { variables: &variables, report, includes: 0 }.merged(&documents)?;
     Ok(MergedProject {
         dir: dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf()),
@@ -114,6 +119,7 @@ pub(crate) fn bytes(path: &Path, max_bytes: usize, named_at: &SourceLocation) ->
     read.map_err(|cause| {
         named_at.diagnostic(format!("failed to read {}: {cause}", display_path(path)))
     })?;
+
     if bytes.len() > max_bytes {
         return Err(named_at.diagnostic(format!(
             "{} exceeds {} KiB",
@@ -121,6 +127,7 @@ pub(crate) fn bytes(path: &Path, max_bytes: usize, named_at: &SourceLocation) ->
             max_bytes >> 10
         )));
     }
+
     Ok(bytes)
 }
 
@@ -179,10 +186,12 @@ impl Reader<'_> {
         for (key, value) in written.entries()?.iter().filter(|(key, _)| !key.starts_with("x-")) {
             *own.slot(key) = value.clone();
         }
+
         variables::interpolate(&mut own, self.variables, self.report);
         for (name, service) in written.entries_at("services")? {
             *own.slot("services").slot(name) = self.service(written, service, 0)?;
         }
+
         let mut root = written.with_keys(&[]);
         for entry in own.remove("include").unwrap_or_default().items()? {
             let included = self.included(entry)?;
@@ -191,13 +200,16 @@ impl Reader<'_> {
                     .and_then(|all| all.get(name))
                     .is_some_and(|other| other != service)
             };
+
             if let Some((name, _)) = included.entries_at("services")?.iter().find(known) {
                 return Err(entry.diagnostic(format!(
                     "service {name:?} is already defined in another included file"
                 )));
             }
+
             merge(&mut root, included);
         }
+
         merge(&mut root, own);
         Ok(root)
     }
@@ -206,10 +218,12 @@ impl Reader<'_> {
     fn service(&mut self, document: &Node, written: &Node, chain: usize) -> Result<Node> {
         let mut service = written.clone();
         variables::interpolate(&mut service, self.variables, self.report);
+
         // An uninterpolated variable left in a value would be split at its colon.
         if self.report.is_ok() {
             long_syntax::rewrite(&mut service, self.report);
         }
+
         self.inherit_variables(&mut service);
         let Some(extends) = service.remove("extends").filter(|_| self.report.is_ok()) else {
             return Ok(service);
@@ -217,6 +231,7 @@ impl Reader<'_> {
         if chain == NESTING_DEPTH_MAX {
             return Err(extends.diagnostic("services extend each other in a cycle"));
         }
+
         let other = extends.find("file").map(extended_file).transpose()?;
         let document = other.as_ref().unwrap_or(document);
         let name = extends.required("service")?.text()?;
@@ -225,9 +240,11 @@ impl Reader<'_> {
             let hint = suggestion(name, services.iter().map(|(known, _)| known.as_str()));
             return Err(extends.diagnostic(format!("service {name:?} not found{hint}")));
         };
+
         let mut base = self.service(document, base, chain + 1)?;
         base.location = service.location.clone();
         merge(&mut base, service);
+
         Ok(base)
     }
 
@@ -251,6 +268,7 @@ impl Reader<'_> {
         if self.includes == NESTING_DEPTH_MAX {
             return Err(entry.diagnostic("files include each other in a cycle"));
         }
+
         let files = paths(entry.find("path").unwrap_or(entry))?;
         let first =
             files.first().ok_or_else(|| entry.diagnostic("at least one file is required"))?;
@@ -261,6 +279,7 @@ impl Reader<'_> {
         for path in &files {
             documents.extend(parse(path, &text(path, &entry.location)?, &dir)?);
         }
+
         Reader { variables: &variables, report: self.report, includes: self.includes + 1 }
             .merged(&documents)
     }

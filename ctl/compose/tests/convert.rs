@@ -20,6 +20,7 @@ fn project(texts: &[&str]) -> Result<Project, String> {
         fs::write(path(name), vec![0; bytes]).unwrap();
         fs::set_permissions(path(name), fs::Permissions::from_mode(mode)).unwrap();
     }
+
     symlink("../key", path("linked/b")).unwrap();
     fs::write(path("c.yaml"), texts[0]).unwrap();
     let files: Vec<_> = texts.iter().map(|text| (path("c.yaml"), (*text).to_owned())).collect();
@@ -129,6 +130,7 @@ fn a_project_is_a_namespace() {
         json!({"name": "a", "namespace": "p", "labels": {"compose": "p"}})
     );
     assert_eq!(metadata(&project.secrets[0]), json!({"name": "a-env", "namespace": "p"}));
+
     let external: Vec<_> = project.external.iter().map(|one| (one.kind(), one.name())).collect();
     assert_eq!(external, [("Secret", "my-key")]);
     assert_eq!(project.builds[0].image, "p-b:latest");
@@ -174,6 +176,7 @@ fn warnings_and_fields_keep_source_lines() {
     )])
     .unwrap();
     assert_eq!(project.warnings.iter().map(|note| note.location.line).collect::<Vec<_>>(), [4]);
+
     let origin =
         project.workloads[0].manifest.origin("spec.template.containers[0].ports[1].publish");
     assert_eq!((origin.line, origin.field.as_str()), (8, "services.a.ports[1]"));

@@ -33,6 +33,7 @@ pub(crate) fn locate(name: &str) -> Result<CgroupLocation> {
         let dirs = vec![Path::new(MOUNT).join(name)];
         return Ok(CgroupLocation { configured: format!("/{name}"), dirs });
     }
+
     let read =
         |file: &str| fs::read_to_string(file).with_context(|| format!("failed to read {file}"));
     let own = own_dirs(&read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?);
@@ -75,6 +76,7 @@ fn try_remove(dirs: &[PathBuf]) -> Result<bool> {
     for dir in all.iter() {
         thaw(dir);
     }
+
     process::kill(&processes(&all))?;
     for dir in all.iter().rev() {
         match fs::remove_dir(dir) {
@@ -85,6 +87,7 @@ fn try_remove(dirs: &[PathBuf]) -> Result<bool> {
             Ok(()) | Err(_) => {}
         }
     }
+
     Ok(true)
 }
 
@@ -148,20 +151,24 @@ mod tests {
         for dir in dirs.iter() {
             fs::create_dir_all(dir).unwrap();
         }
+
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         for dir in &dirs {
             // A cpuset cgroup rejects processes until it has CPUs. Joining any one hierarchy is
             // enough here.
             let _ = fs::write(dir.join("cgroup.procs"), child.id().to_string());
         }
+
         for dir in dirs.iter().filter(|dir| dir.join("freezer.state").exists()) {
             fs::write(dir.join("freezer.state"), "FROZEN").unwrap();
         }
+
         let removed = remove(&location.dirs);
         // Reap the child whether or not the removal killed it.
         child.kill().unwrap();
         assert!(!child.wait().unwrap().success());
         removed.unwrap();
+
         assert!(location.dirs.iter().all(|dir| !dir.exists()));
     }
 }

@@ -97,12 +97,15 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
         ("schedulers", schedulers(layout)),
         ("cgroup", quoted(format!("{}/{member}", choices.cgroup))),
     ]);
+
     let labels = choices.labels.iter().filter(|(node, _, _)| *node == member.number);
     let labels = entries(labels.map(|(_, key, value)| (quoted(key), quoted(value))));
     let capacity = entries([("cpu", quoted(&choices.cpu)), ("memory", quoted(&choices.memory))]);
+
     // The defaults would upgrade and reboot the host.
     let word =
         |path: &Path| shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned();
+
     // On a real machine, `dray-drain.service` does this.
     let agent = clusterctl.with_file_name("dray-node-agent");
     let drain = format!("{} --config {} --drain", word(&agent), word(&layout.config(member)));
@@ -112,6 +115,7 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
         ("upgrade_command", quoted("echo a local node has no packages of its own")),
         ("allow_commands", true.to_string()),
     ]);
+
     format!(
         "{top}\n[maintenance]\n{maintenance}\n[tls]\n{}\n[labels]\n{labels}\n[capacity]\n{capacity}",
         tls(layout, member)
@@ -174,6 +178,7 @@ mod tests {
         assert_eq!(table["name"].as_str(), Some("node-2"));
         assert_eq!(table["schedulers"].as_array().unwrap().len(), 3);
         assert_eq!(table["cgroup"].as_str(), Some("dray-local/node-2"));
+
         let reboot = table["maintenance"]["reboot_command"].as_str().unwrap();
         assert!(
             reboot.ends_with(r#" --drain; clusterctl local --dir '/tmp/a "b"' reboot node-2"#),
@@ -181,6 +186,7 @@ mod tests {
         );
         assert_eq!(table["labels"].as_table().unwrap().len(), 1);
         assert_eq!(table["labels"]["example.com/zone"].as_str(), Some("z2"));
+
         assert_eq!(table["capacity"]["cpu"].as_str(), Some("2000m"));
     }
 }

@@ -61,6 +61,7 @@ pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)
     failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
     failures.extend(kill_members(&resources).err());
     failures.extend(cgroup::remove(&resources.cgroups).err());
+
     // Killed agents leave trace instances behind. They are idle and empty, so ignore errors such as
     // a missing tracefs.
     let _no_tracefs = dray_volume::remove_stale_traces();
@@ -68,12 +69,14 @@ pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)
     failures.extend(remove_pins(&resources).err());
     failures.extend(resources.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));
     dray_volume::LoopDevice::remove_unused();
+
     // Delete files only if everything was unmounted: a remaining mount may hold files that aren't
     // ours.
     if failures.is_empty() {
         on_progress("files".to_owned());
         failures.extend(remove_files(dir, &resources, retain).err());
     }
+
     combine_errors(failures)
 }
 
@@ -90,6 +93,7 @@ pub(crate) fn power_off(record: &ClusterRecord, node: Member) -> Result<()> {
     namespaces::thaw_volumes(&layout.mount_pin(node), &layout.dir)?;
     kill_members(&resources)?;
     cgroup::remove(&resources.cgroups)?;
+
     remove_pins(&resources)
 }
 
@@ -104,6 +108,7 @@ impl HostResources {
             resources.dirs.extend(HELPER_DIRS.map(|name| dir.join(name)));
             resources.pins = entries(&pins_dir(dir))?;
         }
+
         // Host-wide names are derived from the directory's path, so they can be found even without
         // a record.
         let record = ClusterRecord::load(dir).ok().flatten();
@@ -113,6 +118,7 @@ impl HostResources {
             resources.cgroups = record.cgroups;
             resources.mark = Some(record.layout.owner_mark());
         }
+
         Ok(resources)
     }
 }
@@ -154,14 +160,17 @@ fn remove_files(dir: &Path, resources: &HostResources, retain: Retain) -> Result
             remove(path)?;
         }
     }
+
     for mark in resources.mark.iter() {
         remove(mark)?;
     }
+
     if retain == Retain::Nothing {
         remove(&lock_file(dir))?;
         // Keep the directory if it contains unrelated files.
         let _ = fs::remove_dir(dir);
     }
+
     Ok(())
 }
 

@@ -48,11 +48,13 @@ pub(crate) async fn join(layout: &Layout, binaries: &Binaries) -> Result<()> {
     let fabric = namespaces::ensure_netns(&layout.fabric())?;
     start_pasta(layout, &fabric)?;
     fabric.run(enable_nat)??;
+
     let wire = VirtualSwitch::ensure(&fabric).await?;
     wire.ensure_address(Ipv4Net::new(GATEWAY, UNDERLAY_PREFIX)?).await?;
     for member in layout.members() {
         join_member(layout, member).await?;
     }
+
     let dir = layout.dir.as_os_str();
     let arguments =
         ["local", "--dir"].map(OsStr::new).into_iter().chain([dir, OsStr::new("ports")]);
@@ -77,6 +79,7 @@ fn start(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> R
     if Process::load(&record).is_some_and(Process::is_alive) {
         return Ok(());
     }
+
     fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let log = layout.dir.join("logs").join(format!("{name}.log"));
     process::start(program, arguments, &log)?.store(&record)
@@ -99,6 +102,7 @@ fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
     ];
     let arguments: Vec<&OsStr> = options.iter().map(OsStr::new).chain([pin.as_os_str()]).collect();
     start(layout, HELPER_DIRS[0], &find_pasta()?, &arguments)?;
+
     let deadline = Instant::now() + LINK_TIMEOUT;
     while !fabric.run(has_default_route)? {
         ensure!(
@@ -108,6 +112,7 @@ fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
         );
         std::thread::sleep(Duration::from_millis(10));
     }
+
     Ok(())
 }
 
@@ -133,6 +138,7 @@ fn enable_nat() -> Result<()> {
         "table ip outside {{ }}\ndelete table ip outside\ntable ip outside {{\n chain leaving {{\n type nat hook postrouting priority \
          srcnat\n oifname != \"{SWITCH}\" masquerade\n }}\n}}\n"
     );
+
     let mut nft = Command::new("nft")
         .args(["-f", "-"])
         .stdin(Stdio::piped())
@@ -143,6 +149,7 @@ fn enable_nat() -> Result<()> {
         nft.wait()?.success(),
         "nft rejected the masquerade rule for the cluster's outbound traffic"
     );
+
     Ok(())
 }
 
@@ -152,6 +159,7 @@ fn replace_resolvers(layout: &Layout) -> Result<()> {
     let file = layout.dir.join(HELPER_DIRS[0]).join("resolv.conf");
     fs::write(&file, format!("nameserver {RESOLVER}\n"))
         .with_context(|| format!("failed to write {}", file.display()))?;
+
     let own = Path::new("/etc/resolv.conf");
     let own = fs::canonicalize(own).unwrap_or_else(|_| own.to_owned());
     let none = None::<&str>;

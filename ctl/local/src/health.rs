@@ -105,15 +105,18 @@ pub(crate) async fn wait(
         for (member, _) in dead {
             check_running(layout, *member)?;
         }
+
         let missing = health.iter().filter(|(_, health)| !health.is_healthy());
         let missing = missing.map(|(member, _)| member.to_string()).collect::<Vec<_>>().join(", ");
         if missing.is_empty() {
             return Ok(());
         }
+
         if Instant::now() > deadline {
             let logs = layout.dir.join("logs");
             bail!("timed out waiting for {missing} to become ready; see {}", logs.display());
         }
+
         on_progress(format!("waiting for {missing}"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -130,6 +133,7 @@ pub(crate) async fn join(layout: &Layout, scheduler: Member) -> Result<()> {
             client(scheduler).await?.bootstrap_cluster(BootstrapClusterRequest::default()).await;
         return created.map(drop).context("failed to bootstrap the cluster");
     }
+
     let deadline = Instant::now() + START_TIMEOUT;
     // Some of the earlier schedulers may be starting, or may have been removed.
     let mut earlier = (1..scheduler.number).map(Member::scheduler).cycle();
@@ -141,6 +145,7 @@ pub(crate) async fn join(layout: &Layout, scheduler: Member) -> Result<()> {
                 client(earlier.next().unwrap_or(scheduler)).await?.add_scheduler(request).await?,
             )
         };
+
         match add.await {
             Ok(_) => return Ok(()),
             Err(error) if Instant::now() > deadline => {
@@ -180,6 +185,7 @@ fn health(layout: &Layout, member: Member, responses: &SchedulerResponses) -> He
     if !member.has_process() {
         return Health::None;
     }
+
     let is_removed = |status: &Cluster| status.removed_schedulers.contains(&member.number.into());
     if member.role == Role::Scheduler && responses.status.values().any(is_removed) {
         return Health::Removed;
@@ -187,6 +193,7 @@ fn health(layout: &Layout, member: Member, responses: &SchedulerResponses) -> He
     if Process::of(layout, member).is_none() {
         return Health::Dead;
     }
+
     match member.role {
         Role::Scheduler => scheduler_health(member.number, responses),
         Role::Node | Role::Client if responses.nodes.contains(&member.to_string()) => Health::Ready,
@@ -204,6 +211,7 @@ fn scheduler_health(number: u8, responses: &SchedulerResponses) -> Health {
     {
         return Health::NotReady;
     }
+
     match status.schedulers.iter().find(|scheduler| scheduler.leader) {
         Some(leader) if leader.id == u64::from(number) => Health::Leader,
         Some(_) => Health::Follower,
@@ -232,6 +240,7 @@ async fn query(socket: &Path, layout: &Layout) -> Result<(Cluster, Vec<String>)>
         .get_cluster(GetClusterRequest {})
         .await?
         .into_inner();
+
     // Hollow nodes would fill the first page.
     let names: Vec<String> = layout.members().iter().map(Member::to_string).collect();
     let request =

@@ -326,6 +326,7 @@ mod tests {
                 )
             })
             .collect();
+
         assert_eq!(
             all,
             [
@@ -337,9 +338,11 @@ mod tests {
                 "client 10.77.0.200:7100 /run/netns/dray-client",
             ]
         );
+
         for member in layout(DEFAULT_DIR).members() {
             assert_eq!(Member::parse(&member.to_string()), Some(member));
         }
+
         for name in ["node", "node-", "node-x", "node-01", "node-300", "client-1", "clients", ""] {
             assert_eq!(Member::parse(name), None, "{name}");
         }
@@ -371,6 +374,7 @@ mod tests {
         let node = |layout: &Layout| {
             layout.netns(Member::node(1)).file_name().unwrap().to_str().unwrap().to_owned()
         };
+
         for (owner, name, owns) in [
             (&default, node(&default), true),
             (&default, node(&one), false),
@@ -384,6 +388,7 @@ mod tests {
         ] {
             assert_eq!(owner.owns_netns(&name), owns, "{name}");
         }
+
         assert_ne!(one.cgroup(), other.cgroup());
         assert_ne!(one.owner_mark(), other.owner_mark());
     }

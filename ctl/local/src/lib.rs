@@ -89,11 +89,13 @@ impl Cluster {
             .filter(|(_, is)| *is == Health::Removed);
         record.removed.extend(removed.map(|(member, _)| member.number));
         up::bring_up(&record, binaries, on_progress).await?;
+
         while record.joined < record.layout.schedulers {
             record.joined += 1;
             health::join(&record.layout, Member::scheduler(record.joined)).await?;
             record.store()?;
         }
+
         Ok(Self { record })
     }
 
@@ -122,6 +124,7 @@ impl Cluster {
             Err(_) => None,
         };
         let mut states = BTreeMap::new();
+
         for (member, health) in health::check_all(self.layout()).await {
             let is_connected = match &wire {
                 Some(wire) => wire.is_connected(&self.layout().machine(member).to_string()).await?,
@@ -130,6 +133,7 @@ impl Cluster {
             let pid = Process::of(self.layout(), member).map(|process| process.pid);
             states.insert(member, MemberState { health, pid, is_connected });
         }
+
         Ok(states)
     }
 

@@ -29,9 +29,11 @@ pub(crate) fn ensure_netns(pin: &Path) -> Result<NetNs> {
     if is_mount_point(pin)? {
         return Ok(NetNs::open(pin)?);
     }
+
     ensure_netns_dir()?;
     let namespace = NetNs::create()?;
     bind_namespace(&namespace, pin)?;
+
     Ok(namespace)
 }
 
@@ -67,6 +69,7 @@ pub(crate) fn ensure_mount_namespace(layout: &Layout, node: Member) -> Result<()
     if is_mount_point(&pin)? {
         return Ok(());
     }
+
     ensure_private_mount(&layout.pins())?;
     let namespace =
         on_thread(create_mount_namespace).context("failed to create a mount namespace")?;
@@ -98,6 +101,7 @@ pub(crate) fn inside<T: Send>(
         Role::Node => Some(open(&layout.mount_pin(member))?),
         Role::Scheduler | Role::Client => None,
     };
+
     on_thread(move || {
         setns(&network, CloneFlags::CLONE_NEWNET)
             .with_context(|| format!("failed to enter the network namespace of {member}"))?;
@@ -132,6 +136,7 @@ pub(crate) fn thaw_volumes(pin: &Path, dir: &Path) -> Result<()> {
     if !is_mount_point(pin)? {
         return Ok(());
     }
+
     on_thread(|| {
         join_mounts(&File::open(pin)?)?;
         for point in mount_points()?
@@ -158,11 +163,13 @@ fn create_mount_namespace() -> Result<OwnedFd> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)
         .context("failed to make / a slave mount")?;
+
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("tmpfs"), "/run", Some("tmpfs"), flags, Some("mode=0755"))
         .context("failed to mount /run")?;
     fs::write(BOOT_ID_FILE, fs::read("/proc/sys/kernel/random/uuid")?)
         .context("failed to write a boot ID")?;
+
     Ok(File::open("/proc/thread-self/ns/mnt")?.into())
 }
 

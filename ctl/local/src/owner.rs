@@ -24,10 +24,12 @@ pub(crate) fn claim(layout: &Layout) -> Result<()> {
     let mark = layout.owner_mark();
     let marks = mark.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(marks).with_context(|| format!("failed to create {}", marks.display()))?;
+
     match symlink(&layout.dir, &mark) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         made => return made.with_context(|| format!("failed to create {}", mark.display())),
     }
+
     let owner = find_owner(layout)?.unwrap_or_else(|| layout.dir.clone());
     ensure!(
         owner == layout.dir,
@@ -36,6 +38,7 @@ pub(crate) fn claim(layout: &Layout) -> Result<()> {
         layout.dir.display(),
         other = owner.display(),
     );
+
     Ok(())
 }
 

@@ -69,6 +69,7 @@ impl Process {
         if !self.is_alive() {
             return Ok(false);
         }
+
         match nix::sys::signal::kill(Pid::from_raw(self.pid), signal) {
             Err(Errno::ESRCH) => Ok(false),
             sent => sent
@@ -97,6 +98,7 @@ pub(crate) fn start(program: &Path, arguments: &[&OsStr], log: &Path) -> Result<
     let text = |text: &OsStr| CString::new(text.as_bytes()).context("argument contains a NUL byte");
     let arguments = [program.as_os_str()].into_iter().chain(arguments.iter().copied());
     let arguments = arguments.map(text).collect::<Result<Vec<_>>>()?;
+
     // Disable colors, since the output goes to a file.
     let plain = (OsString::from("NO_COLOR"), OsString::from("1"));
     let environment = std::env::vars_os()
@@ -104,6 +106,7 @@ pub(crate) fn start(program: &Path, arguments: &[&OsStr], log: &Path) -> Result<
         .chain([plain.clone()])
         .map(|(key, value)| text(&[key.as_os_str(), value.as_os_str()].join(OsStr::new("="))))
         .collect::<Result<Vec<_>>>()?;
+
     let actions = streams(log)?;
     let pid = posix_spawn(program, &actions, &attributes()?, &arguments, &environment)
         .with_context(|| format!("failed to start {}", program.display()))?;
@@ -126,6 +129,7 @@ fn attributes() -> Result<PosixSpawnAttr> {
     let signals = PosixSpawnFlags::POSIX_SPAWN_SETSIGDEF | PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK;
     attributes.set_flags(new_session | signals)?;
     attributes.set_sigmask(&SigSet::empty())?;
+
     // Rust's runtime ignores SIGPIPE.
     attributes.set_sigdefault(&Signal::SIGPIPE.into())?;
     Ok(attributes)
@@ -147,12 +151,14 @@ pub(crate) fn kill(processes: &[Process]) -> Result<()> {
     for process in processes {
         process.signal(Signal::SIGKILL)?;
     }
+
     let timeout = Duration::from_secs(10);
     let pids: Vec<_> = processes.iter().map(|process| process.pid).collect();
     ensure!(
         wait_gone(processes, timeout),
         "some of the processes {pids:?} still run 10s after SIGKILL"
     );
+
     Ok(())
 }
 
@@ -214,16 +220,19 @@ mod tests {
         let arguments = ["--config", "/c.toml"].map(OsStr::new);
         let process = start(&program, &arguments, &log).unwrap();
         let deadline = Instant::now() + Duration::from_secs(5);
+
         while fs::read_to_string(&log).unwrap() != "--config /c.toml\noops\n"
             && Instant::now() < deadline
         {
             thread::sleep(POLL_INTERVAL);
         }
+
         assert_eq!(fs::read_to_string(&log).unwrap(), "--config /c.toml\noops\n");
         let session = nix::unistd::getsid(Some(Pid::from_raw(process.pid))).unwrap();
         assert_eq!(session.as_raw(), process.pid);
         stop(&[process], Duration::from_secs(5)).unwrap();
         assert!(!process.is_alive());
+
         assert!(!process.signal(Signal::SIGTERM).unwrap());
     }
 
@@ -236,6 +245,7 @@ mod tests {
         while fs::read_to_string(&log).unwrap().is_empty() {
             thread::sleep(POLL_INTERVAL);
         }
+
         stop(&[process], Duration::from_millis(50)).unwrap();
         assert!(!process.is_alive());
     }
@@ -253,13 +263,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let record = dir.path().join("process.json");
         assert_eq!(Process::load(&record), None);
+
         let process = Process { pid: 7, started: 8 };
         process.store(&record).unwrap();
         assert_eq!(Process::load(&record), Some(process));
+
         let copy = dir.path().join("copy.json");
         fs::copy(&record, &copy).unwrap();
         assert_eq!(Process::load(&copy), None);
         fs::write(&record, "{").unwrap();
+
         assert_eq!(Process::load(&record), None);
     }
 }

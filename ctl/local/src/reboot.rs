@@ -26,6 +26,7 @@ pub(crate) async fn reboot(
         node.role == Role::Node,
         "only a node can be rebooted; use `local kill` and `local start` for {node}"
     );
+
     if let Some(host) = host_mounts(layout)
         && host.metadata()?.ino() != fs::metadata("/proc/self/ns/mnt")?.ino()
     {
@@ -41,9 +42,11 @@ pub(crate) async fn reboot(
     if !record.choices.is_isolated {
         external::join_member(layout, node).await?;
     }
+
     for member in layout.members_on(node) {
         up::start_member(layout, member, binaries)?;
     }
+
     Ok(())
 }
 

@@ -51,6 +51,7 @@ impl ClusterRecord {
             here = dir.display(),
             before = self.layout.dir.display(),
         );
+
         let layout = Layout { dir: dir.to_owned(), ..self.layout };
         let location = cgroup::locate(&layout.cgroup())?;
         let choices = ClusterSettings { cgroup: location.configured, ..self.choices };
@@ -137,6 +138,7 @@ mod tests {
         assert_eq!(ClusterRecord::load(dir.path()).unwrap(), None);
         let layout =
             Layout { dir: dir.path().to_owned(), schedulers: 3, nodes: 2, colocated: false };
+
         let record = ClusterRecord {
             layout,
             choices: ClusterSettings::default(),
@@ -145,6 +147,7 @@ mod tests {
             removed: BTreeSet::new(),
         };
         record.store().unwrap();
+
         assert_eq!(ClusterRecord::load(dir.path()).unwrap(), Some(record));
     }
 }

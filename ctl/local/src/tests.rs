@@ -27,17 +27,20 @@ impl Cluster {
         let program = dir.path().join("placeholder");
         fs::write(&program, "#!/bin/sh\nexec sleep 600\n").unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+
         let binaries = Binaries {
             scheduler: program.clone(),
             hollow: program.clone(),
             clusterctl: program.clone(),
             agent: program,
         };
+
         let home = dir.path().join("cluster");
         let options = UpOptions { schedulers: Some(1), nodes: Some(2), ..UpOptions::default() };
         let record = plan_cluster(&home, None, &options).unwrap();
         let cluster = Self { record, binaries, dir };
         cluster.up_again().await;
+
         cluster
     }
 
@@ -66,6 +69,7 @@ impl Cluster {
             mounts.lines().filter(|line| line.contains(home)).map(str::to_owned).collect();
         let netns = namespaces::find_netns(self.layout()).unwrap();
         traces.extend(netns.iter().map(|pin| pin.display().to_string()));
+
         traces.extend(
             self.record
                 .cgroups
@@ -73,6 +77,7 @@ impl Cluster {
                 .filter(|dir| dir.exists())
                 .map(|dir| dir.display().to_string()),
         );
+
         traces
     }
 }
@@ -117,11 +122,13 @@ async fn members_share_network_and_nodes_have_private_run() {
     let listener =
         namespaces::inside(layout, scheduler, || Ok(TcpListener::bind(scheduler.listen())?))
             .unwrap();
+
     let near = namespaces::inside(layout, node, || {
         fs::write("/run/mark", "node-1")?;
         Ok(TcpStream::connect(scheduler.listen())?)
     })
     .unwrap();
+
     let (mut far, from) = listener.accept().unwrap();
     assert_eq!(from.ip(), node.underlay());
     drop(near);
@@ -131,6 +138,7 @@ async fn members_share_network_and_nodes_have_private_run() {
         namespaces::inside(layout, member, || Ok(Path::new("/run/mark").exists())).unwrap()
     };
     assert!(seen_by(node) && !seen_by(Member::node(2)) && !seen_by(scheduler));
+
     // A node's /run survives an agent restart.
     process::kill(&[cluster.process(node)]).unwrap();
     assert!(start_member(layout, node, &cluster.binaries).unwrap().is_some());
@@ -168,12 +176,14 @@ async fn down_removes_untracked_resources() {
     // cgroup.
     let daemon = cluster.process(node);
     fs::remove_file(layout.process_record(node)).unwrap();
+
     let mut shell = namespaces::inside(layout, Member::scheduler(1), || {
         Ok(std::process::Command::new("sleep").arg("600").spawn()?)
     })
     .unwrap();
     let stray = layout.data_dir(node).join("mnt");
     fs::create_dir(&stray).unwrap();
+
     let flags = nix::mount::MsFlags::empty();
     nix::mount::mount(Some("tmpfs"), &stray, Some("tmpfs"), flags, None::<&str>).unwrap();
     let cgroup = cluster.record.cgroups[0].join("node-1/redis-0@1");
@@ -182,6 +192,7 @@ async fn down_removes_untracked_resources() {
     cluster.down(Retain::Nothing);
     assert!(!daemon.is_alive() && !shell.wait().unwrap().success());
     assert_eq!(cluster.leftovers(), [""; 0]);
+
     assert!(!layout.dir.exists());
 }
 
@@ -316,6 +327,7 @@ fn down_ignores_directory_without_cluster() {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, "").unwrap();
     }
+
     for leave in [Retain::Data, Retain::Nothing] {
         tear_down(dir.path(), leave, &mut |_| ()).unwrap();
         assert!(files.iter().all(|file| file.exists()), "{leave:?}");

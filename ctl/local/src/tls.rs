@@ -25,11 +25,13 @@ pub(crate) fn ensure_certificates(layout: &Layout) -> Result<()> {
             issue(Peer::Node(node.to_string().parse()?), files)?;
         }
     }
+
     let files = CertificateFiles::in_dir(&layout.dir.join("admin"));
     let admin = Credentials::load(&files).ok().and_then(|credentials| credentials.certificate());
     if admin.is_none_or(|admin| admin.issuer != key.issuer_name()) {
         issue(Peer::User(FIRST_ADMIN.into()), files)?;
     }
+
     Ok(())
 }
 
@@ -46,9 +48,11 @@ fn ensure_key(layout: &Layout) -> Result<ClusterKey> {
             newest = key;
         }
     }
+
     for file in missing.iter() {
         newest.save(file)?;
     }
+
     Ok(newest)
 }
 
@@ -64,13 +68,16 @@ mod tests {
         let layout =
             Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1, colocated: false };
         ensure_certificates(&layout).unwrap();
+
         let tls = layout.member_dir(Member::node(1)).join("tls");
         let file = |name: &str| tls.join(name);
         Credentials::load(&CertificateFiles::in_dir(&tls)).unwrap();
+
         let before = fs::read(file("cert.pem")).unwrap();
         ensure_certificates(&Layout { nodes: 2, ..layout.clone() }).unwrap();
         assert_eq!(fs::read(file("cert.pem")).unwrap(), before);
         assert!(layout.dir.join("node-2/tls/key.pem").exists());
+
         assert!(layout.dir.join("admin/key.pem").exists());
     }
 }

@@ -72,10 +72,12 @@ pub(crate) fn plan_cluster(
             dir.display(),
         );
     }
+
     ensure!(
         record.layout.colocated || !options.colocated,
         "only a new cluster can be colocated; run `clusterctl local down` first"
     );
+
     if options.timing.as_ref().is_some_and(|timing| *timing != record.choices.timing) {
         bail!(
             "cannot change the timing of the existing cluster in {}: schedulers with different \
@@ -83,6 +85,7 @@ pub(crate) fn plan_cluster(
             dir.display(),
         );
     }
+
     (record.layout.schedulers, record.layout.nodes) = wanted;
     apply_options(&mut record.choices, options);
     Ok(record)
@@ -96,6 +99,7 @@ fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
         colocated: options.colocated,
     };
     let location = cgroup::locate(&layout.cgroup())?;
+
     let mut choices = ClusterSettings {
         cpu: DEFAULT_NODE_CPU.to_owned(),
         memory: DEFAULT_NODE_MEMORY.to_owned(),
@@ -104,6 +108,7 @@ fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
     };
     apply_options(&mut choices, options);
     choices.timing = config::timing(options.timing.as_deref().unwrap_or_default(), choices.hollow);
+
     Ok(ClusterRecord {
         layout,
         choices,
@@ -132,6 +137,7 @@ pub(crate) async fn bring_up(
 ) -> Result<()> {
     let layout = &record.layout;
     owner::claim(layout)?;
+
     // Persist the record before creating anything, so that `down` finds everything if a later step
     // fails.
     record.store()?;
@@ -141,6 +147,7 @@ pub(crate) async fn bring_up(
     for member in layout.members().into_iter().filter(|member| layout.machine(*member) == *member) {
         connect(layout, member).await?;
     }
+
     let joined =
         if record.choices.is_isolated { Ok(()) } else { external::join(layout, binaries).await };
     let is_removed =
@@ -150,9 +157,11 @@ pub(crate) async fn bring_up(
             on_progress(format!("started {member}"));
         }
     }
+
     if let Err(error) = joined {
         on_progress(format!("tasks will have no external network access: {error:#}"));
     }
+
     Ok(())
 }
 
@@ -201,12 +210,14 @@ fn write_files(record: &ClusterRecord, binaries: &Binaries) -> Result<()> {
         else {
             continue;
         };
+
         create_private_dir(&layout.data_dir(member))?;
         let file = layout.config(member);
         // A daemon that is starting may be reading the file.
         dray_linux::file::replace_file(&file, text.as_bytes())
             .with_context(|| format!("failed to write {}", file.display()))?;
     }
+
     tls::ensure_certificates(layout)
 }
 
@@ -225,9 +236,11 @@ pub(crate) async fn connect(layout: &Layout, member: Member) -> Result<()> {
         )
         .await?;
     }
+
     if member.role == Role::Node {
         namespaces::ensure_mount_namespace(layout, member)?;
     }
+
     Ok(())
 }
 
@@ -267,11 +280,13 @@ mod tests {
         )
         .unwrap();
         assert_eq!((grown.choices.hollow, grown.choices.timing), (9, Vec::new()));
+
         let other = UpOptions {
             timing: Some(vec![("lease_ms".to_owned(), 9_000)]),
             ..UpOptions::default()
         };
         assert!(plan_cluster(dir, Some(record), &other).is_err());
+
         assert_eq!(
             plan_cluster(dir, None, &UpOptions { hollow: Some(9), ..other })
                 .unwrap()

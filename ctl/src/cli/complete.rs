@@ -85,6 +85,7 @@ fn names(kind: ObjectKind) -> Vec<String> {
                 .await??;
         anyhow::Ok(objects.iter().map(|object| object.name_in(scope)).collect::<Vec<_>>())
     };
+
     tokio::runtime::Runtime::new()
         .ok()
         .and_then(|runtime| runtime.block_on(list).ok())

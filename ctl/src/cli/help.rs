@@ -61,6 +61,7 @@ pub(super) fn command() -> Command {
             command.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
         format!("  {literal}{name:<13}{literal:#} {about}\n")
     };
+
     let topic = |(title, names): (&str, &'static str)| {
         format!(
             "{heading}{title}:{heading:#}\n{}\n",
@@ -99,17 +100,20 @@ pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
             .find(|(names, _)| names.split(' ').any(|name| name == typed))
             .map(|(_, hint)| *hint)
     };
+
     let hint = match error.kind() {
         ErrorKind::InvalidSubcommand => lookup(EQUIVALENTS, ContextKind::InvalidSubcommand)
             .map(|commands| format!("use {commands}")),
         ErrorKind::UnknownArgument => lookup(FLAG_HINTS, ContextKind::InvalidArg).map(String::from),
         _ => None,
     };
+
     if let Some(hint) = hint {
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
     }
+
     error
 }
 

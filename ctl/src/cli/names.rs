@@ -78,6 +78,7 @@ mod tests {
             .get_subcommands()
             .filter(|command| !has(CLUSTER_WIDE, command.get_name()))
             .collect();
+
         while let Some(command) = commands.pop() {
             for arg in command.get_arguments().filter(|arg| qualifier(arg).is_none()) {
                 let placeholder =
@@ -87,6 +88,7 @@ mod tests {
                     || (arg.get_action().takes_values()
                         && kinds.iter().any(|kind| placeholder.contains(kind)));
                 let id = format!("{}:{}", command.get_name(), arg.get_id());
+
                 assert!(
                     !may_be_name
                         || has(NOT_NAMESPACED, placeholder)
@@ -94,6 +96,7 @@ mod tests {
                     "{id} ignores --namespace; give it a placeholder that `qualifier` knows"
                 );
             }
+
             commands.extend(command.get_subcommands());
         }
     }

@@ -9,10 +9,12 @@ fn page() -> String {
     root.build();
     let mut page = "# Command line\n\n<!-- Generated from --help: UPDATE_DOCS=1 cargo test -p clusterctl reference -->\n\n".to_owned();
     page += &format!("`clusterctl` is also installed as `dray`.\n\n{}", code_block(root.clone()));
+
     for (topic, names) in help::TOPICS {
         page += &format!("\n## {topic}\n");
         page.extend(names.split(' ').map(|name| section(root.find_subcommand(name).unwrap())));
     }
+
     page
 }
 
@@ -43,6 +45,7 @@ fn cli_reference_is_up_to_date() {
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(path, page()).unwrap();
     }
+
     assert!(
         std::fs::read_to_string(path).unwrap() == page(),
         "docs/cli.md is stale: run this test with UPDATE_DOCS=1"

@@ -114,6 +114,7 @@ pub(crate) async fn run(
     let mut manifests = manifest::load(&args.files, &args.compose, connection)?;
     let client = connection.client()?;
     project::prepare(&client, &mut manifests, args.build_policy(), out).await?;
+
     let results = match &manifests.project {
         Some(project) => apply_project(args, &client, &manifests, project, out).await?,
         None => apply(args, &client, &manifests.all, ApplyRequest::default(), out).await?,
@@ -125,15 +126,18 @@ pub(crate) async fn run(
         }
         out.objects(&objects, style(args.output), objects.len() == 1)?;
     }
+
     if args.wait.is_enabled() && !args.dry_run {
         let goals = results.iter().filter_map(workload).map(WaitGoal::after_apply).collect();
         wait_until_ready(&client, goals, out).await?;
         crate::wait::wait_for_hosts(&client, results.iter().filter_map(workload).collect(), out)
             .await?;
     }
+
     if let Some(Project { name, .. }) = manifests.project.as_ref().filter(|_| !args.dry_run) {
         out.note(format_args!("run `clusterctl -n {name} get tasks` to see the project's tasks"));
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -163,13 +167,16 @@ async fn compare(
     let mut manifests = manifest::load(&args.files, &args.compose, connection)?;
     let client = connection.client()?;
     project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
+
     // Clear the etags so that a stale manifest can still be diffed.
     for workload in manifests.workloads_mut() {
         workload.metadata_mut().etag.clear();
     }
+
     let options = ApplyRequest { validate_only: true, ..Default::default() };
     let mut changes = apply_manifests(&client, &manifests.all, options, out).await?;
     changes.retain(|result| change(result) != Change::Unchanged);
+
     for result in &changes {
         match result {
             Applied::Workload(response) => show_diff(response, out)?,
@@ -178,6 +185,7 @@ async fn compare(
             Applied::Object(result) => report_object(result, true, out)?,
         }
     }
+
     Ok(!changes.is_empty())
 }
 
@@ -205,6 +213,7 @@ async fn apply(
             Applied::Object(result) => report_object(result, args.dry_run, out)?,
         }
     }
+
     Ok(results)
 }
 
@@ -222,6 +231,7 @@ async fn apply_project(
     if args.dry_run {
         return apply(args, client, &manifests.all, options(), out).await;
     }
+
     apply_manifests(
         client,
         &manifests.all,
@@ -229,6 +239,7 @@ async fn apply_project(
         out,
     )
     .await?;
+
     let (others, workloads) =
         manifests.all.split_at(manifests.all.len() - manifests.workloads().count());
     let mut results = Vec::new();
@@ -238,6 +249,7 @@ async fn apply_project(
             apply(args, client, others, ApplyRequest { deferred_workloads, ..options() }, out)
                 .await?;
     }
+
     project_volumes::perform(client, &handovers, out).await?;
     for manifest in workloads {
         let service = project::service(project, manifest.name());
@@ -245,12 +257,14 @@ async fn apply_project(
             let applied: Vec<&Workload> = results.iter().filter_map(workload).collect();
             project::wait_for_dependencies(client, project, service, &applied, out).await?;
         }
+
         let applied = apply(args, client, std::slice::from_ref(manifest), options(), out).await;
         results.extend(applied.map_err(|error| late_error(manifest, error))?);
         if let (Some(_), Some(Applied::Workload(response))) = (service, results.last_mut()) {
             project::retry_failed(client, response, out).await?;
         }
     }
+
     Ok(results)
 }
 
@@ -311,15 +325,18 @@ fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Printer) -> a
     if args.diff {
         show_diff(response, out)?;
     }
+
     if args.output.is_human_readable() {
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} {}{dry}", enum_name::change(response.change())))?;
     }
+
     for warning in
         response.warnings.iter().filter(|warning| !project::is_expected_warning(warning, response))
     {
         out.warning(format_args!("workload/{name}: {warning}"));
     }
+
     Ok(())
 }
 

@@ -78,6 +78,7 @@ pub(crate) async fn run(
     let is_raw = sends && session.attached.tty && std::io::stdin().is_terminal();
     let mut terminated = signal(SignalKind::terminate())?;
     let mut hung_up = signal(SignalKind::hangup())?;
+
     // Every exit path from here drops `_raw`, which restores the terminal. In raw mode, lines need
     // an explicit carriage return.
     let _raw = is_raw
@@ -85,11 +86,13 @@ pub(crate) async fn run(
         .transpose()
         .context("failed to put the terminal into raw mode")?;
     let keys = is_raw.then(|| args.detach_keys.clone());
+
     let no_input = if sends || args.no_stdin {
         ""
     } else {
         " Input is disabled: the container does not set `stdin: true`."
     };
+
     let how = keys.as_ref().map_or("ctrl-c", |keys| &keys.text);
     out.note(format_args!("Attached to {}; detach with {how}.{no_input}\r", wanted.task));
     let (typing, typed) = mpsc::channel(16);
@@ -97,6 +100,7 @@ pub(crate) async fn run(
     if sends {
         std::thread::spawn(move || read_stdin(&typing, keys, detach));
     }
+
     tokio::select! {
         // Dropping `follow` detaches, which is what the other arms want.
         code = follow(session, (client, &wanted), typed, out) => Ok(ExitCode::from(code?)),
@@ -125,6 +129,7 @@ async fn follow(
         if let Some(code) = code {
             return Ok(code);
         }
+
         session = Session::reopen(client, wanted).await.context(
             "failed to reattach to the container after a migration or a lost connection",
         )?;
@@ -174,6 +179,7 @@ async fn show(
             }
             Ok(None) | Err(_) => return Ok(None),
         };
+
         match message {
             Some(Output::Stdout(bytes)) => out.bytes(&bytes)?,
             Some(Output::Stderr(bytes)) => out.error_bytes(&bytes)?,
@@ -218,6 +224,7 @@ fn read_stdin(
         if !passed.is_empty() && typing.blocking_send(passed).is_err() {
             return;
         }
+
         if detaches {
             std::thread::sleep(DETACH_DELAY);
             // The container may have exited in the meantime.

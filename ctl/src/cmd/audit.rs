@@ -51,5 +51,6 @@ pub(crate) async fn run(
     while let Some(entry) = entries.message().await.map_err(CallError::from)? {
         out.json_line(&Json::of(&entry))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }

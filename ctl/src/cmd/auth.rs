@@ -66,6 +66,7 @@ pub(crate) async fn run(
     let identity = client.call(ask).await?;
     let roles = identity.roles.iter().filter_map(|role| role.parse().ok()).collect();
     let user = UserSpec { roles, ..UserSpec::default() };
+
     match &args.command {
         Command::Whoami { output } => show(&identity, *output, out)?,
         Command::CanI { list: true, .. } => {
@@ -86,6 +87,7 @@ pub(crate) async fn run(
             out.line("yes")?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -94,16 +96,19 @@ fn show(identity: &Identity, format: Format, out: &mut Printer) -> anyhow::Resul
         .token
         .as_ref()
         .map(|token| format!("{}, expires on {}", token.id, token_expiry(token, unix_ms())));
+
     let shown = [
         ("User", identity.user.clone()),
         ("Roles", identity.roles.join(", ")),
         ("Token", token.unwrap_or_default()),
     ];
+
     match format {
         Format::Data(encoding) => out.data(encoding, &Json::of(identity))?,
         Format::Name => out.line(format_args!("user/{}", identity.user))?,
         Format::Table | Format::Wide => out.line(fields(&shown).trim_end())?,
     }
+
     Ok(())
 }
 
@@ -117,12 +122,14 @@ fn find_call(words: &[String]) -> Result<(&'static str, Right), UsageError> {
     let similar: Vec<_> =
         access::calls().filter(|(call, _)| key(call).starts_with(&wanted)).collect();
     let exact = similar.iter().find(|(call, _)| key(call) == wanted);
+
     exact.or(similar.first().filter(|_| similar.len() == 1)).copied().ok_or_else(|| {
         let last = words.last().map(|word| key(word)).unwrap_or_default();
         let related: Vec<_> = access::calls()
             .map(|(call, _)| call)
             .filter(|call| key(call).contains(&last))
             .collect();
+
         let hint = if related.is_empty() {
             "see docs/api-reference.md".into()
         } else {
@@ -151,6 +158,7 @@ mod tests {
         ] {
             assert_eq!(find(line).ok(), Some(call), "{line}");
         }
+
         assert!(find("delete").is_err());
         assert!(find("create workload").unwrap_err().0.contains("ApplyWorkload"));
     }

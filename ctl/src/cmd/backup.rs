@@ -99,15 +99,18 @@ async fn create(path: &Path, client: &Client, out: &mut Printer) -> anyhow::Resu
     let Some(size) = download::save(chunks, path, out).await? else {
         return Ok(super::EXIT_INTERRUPTED.into());
     };
+
     if !crate::render::status::has_leader(&status) {
         out.warning("the cluster has no leader, so the backup may lack the latest changes");
     }
+
     out.line(format_args!(
         "cluster {} backed up: {}, {}",
         status.cluster_id,
         path.display(),
         bytes(size)
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -118,11 +121,13 @@ fn verify(path: &Path, key: &Path, format: Format, out: &mut Printer) -> anyhow:
     let (summary, _) = ClusterKey::load(key)?
         .open_backup(&mut read(path)?)
         .with_context(|| path.display().to_string())?;
+
     if let Format::Data(encoding) = format {
         let mut json = serde_json::to_value(&summary)?;
         json["cluster"] = summary.cluster.to_string().into();
         return out.data(encoding, &json);
     }
+
     out.line(format_args!("{} is intact", path.display()))?;
     let contents = [
         count(summary.nodes, "node"),
@@ -130,6 +135,7 @@ fn verify(path: &Path, key: &Path, format: Format, out: &mut Printer) -> anyhow:
         count(summary.tasks, "task"),
     ]
     .join(", ");
+
     let rows = [
         ("Cluster", summary.cluster.to_string()),
         ("Taken", rfc3339(summary.created_ms)),
@@ -155,6 +161,7 @@ async fn restore(
         ClusterServiceClient::new(channel).restore_cluster(requests).await
     };
     let done = upload::send(&scheduler, (path, size), send, out).await?;
+
     out.line(format_args!(
         "cluster {} restored as of {}{}; removed schedulers: {}",
         done.cluster_id,
@@ -162,5 +169,6 @@ async fn restore(
         dry_suffix(validate_only),
         list(&done.removed_schedulers)
     ))?;
+
     if validate_only { Ok(ExitCode::SUCCESS) } else { show_next_step(&scheduler, out).await }
 }

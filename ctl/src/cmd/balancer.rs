@@ -72,6 +72,7 @@ pub(crate) async fn run(
         .quiet_hours
         .as_ref()
         .map(|text| if text == "none" { String::new() } else { text.clone() });
+
     let change = ConfigureBalancerRequest {
         mode,
         eagerness: args.eagerness,
@@ -80,6 +81,7 @@ pub(crate) async fn run(
     };
     let request = (change != ConfigureBalancerRequest::default())
         .then(|| ConfigureBalancerRequest { request_id: request_id(), ..change });
+
     let call = async |channel| match &request {
         Some(request) => {
             BalancerServiceClient::new(channel).configure_balancer(request.clone()).await
@@ -87,6 +89,7 @@ pub(crate) async fn run(
         None => BalancerServiceClient::new(channel).get_balancer(GetBalancerRequest {}).await,
     };
     let settings = client.call(call).await?;
+
     match args.output {
         ReportFormat::Table => {
             let mode = enum_name::of(settings.mode());
@@ -101,5 +104,6 @@ pub(crate) async fn run(
         }
         ReportFormat::Json => out.json(&Json::of(&settings))?,
     }
+
     Ok(ExitCode::SUCCESS)
 }

@@ -178,6 +178,7 @@ pub(crate) async fn run(
                 ..Default::default()
             };
             let task = restore(client, &request, out).await?;
+
             if wait.is_enabled() && !dry_run {
                 let restored =
                     async |out: &mut Printer| wait_until_restored(client, &task, out).await;
@@ -198,6 +199,7 @@ pub(crate) async fn run(
             file::import(client, file, name.as_deref(), namespace, *output, out).await?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

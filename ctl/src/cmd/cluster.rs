@@ -121,18 +121,21 @@ async fn bootstrap(force: bool, client: &Client, out: &mut Printer) -> anyhow::R
             })
             .await
     };
+
     // The nodes of an earlier cluster may have contacted only the other schedulers so far.
     if ask(&scheduler, true).await?.created {
         for (other, _) in statuses(client).await {
             ask(&other, true).await?;
         }
     }
+
     let done = ask(&scheduler, false).await?;
     out.line(format!(
         "cluster {} {}",
         done.cluster_id,
         if done.created { "created" } else { "already exists" }
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -143,11 +146,13 @@ async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Res
     let tasks = object::last_known(client, ObjectKind::Task, "").await?;
     render::status::print(out, &cluster, &nodes, &tasks, style(format))?;
     key::check_copy(&cluster, out);
+
     if let Some(at) = cluster.token_expires_at {
         out.warning(format_args!(
             "your token expires at {at}; run `clusterctl token renew`, or have an admin replace it"
         ));
     }
+
     Ok(if render::status::is_healthy(&cluster, &nodes) {
         ExitCode::SUCCESS
     } else {

@@ -60,6 +60,7 @@ pub(crate) async fn run(
         commit(args, client, out).await
     })
     .await;
+
     // Unpause even after an error or Ctrl-C.
     let unpaused = if pauses {
         unless_interrupted(pause::set_paused(client, &task, false, out)).await.map(drop)
@@ -69,6 +70,7 @@ pub(crate) async fn run(
     unpaused.with_context(|| {
         format!("{task} may still be paused; try `clusterctl unpause {}`", explicit(&task))
     })?;
+
     let Some(image) = made? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
     image::report(out, vec![image], "committed", args.output)?;
     Ok(ExitCode::SUCCESS)
@@ -78,6 +80,7 @@ async fn commit(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Resu
     let ContainerRef { task, container } = args.container.reference()?;
     let mut waiting = Spinner::new(out);
     waiting.set_message(out, format!("task/{task}: archiving changed files"));
+
     let message = args.message.clone().unwrap_or_default();
     let request = CommitRequest {
         task,

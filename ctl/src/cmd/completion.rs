@@ -44,17 +44,20 @@ pub(crate) fn run(
         written.with_context(|| format!("failed to write man pages to {}", dir.display()))?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let shells = Shells::builtins();
     let shell = args
         .shell
         .as_deref()
         .and_then(|name| shells.completer(name))
         .context("unsupported shell")?;
+
     let mut script = Vec::new();
     // The binary is installed under both names.
     for name in ["clusterctl", "dray"] {
         shell.write_registration(VARIABLE, name, name, name, &mut script)?;
     }
+
     out.bytes(&script)?;
     Ok(ExitCode::SUCCESS)
 }

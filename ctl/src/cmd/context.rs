@@ -102,6 +102,7 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
             format!("context/{name} deleted")
         }
     };
+
     config.save()?;
     out.line(done)?;
     Ok(ExitCode::SUCCESS)
@@ -157,12 +158,14 @@ fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> 
         (name.as_str(), endpoint, context.namespace.clone().unwrap_or_default())
     });
     let mut all = std::iter::once((DEFAULT, THIS_MACHINE.to_owned(), String::new())).chain(saved);
+
     match format {
         Format::Data(encoding) => {
             let mut contexts = config.contexts.clone();
             for token in contexts.values_mut().filter_map(|context| context.token.as_mut()) {
                 token.0 = "REDACTED".into();
             }
+
             out.data(
                 encoding,
                 &json!({ "currentContext": config.current(), "contexts": contexts }),
@@ -177,5 +180,6 @@ fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> 
             out.table(&["CURRENT", "NAME", "ENDPOINT", "NAMESPACE"], rows)?;
         }
     }
+
     Ok(())
 }

@@ -50,6 +50,7 @@ pub(crate) fn run(
     let secrets = project.secrets.iter().filter(|_| args.show_secrets);
     let manifests: Vec<_> =
         [&project.namespace].into_iter().chain(secrets).chain(project.public_manifests()).collect();
+
     if args.output == "json" {
         out.json(&serde_json::json!({ "items": manifests }))?;
     } else {
@@ -58,6 +59,7 @@ pub(crate) fn run(
             out.yaml(manifest)?;
         }
     }
+
     warn_about_omissions(args, &project, out);
     Ok(ExitCode::SUCCESS)
 }
@@ -67,18 +69,21 @@ fn warn_about_omissions(args: &Args, project: &Project, out: &mut Printer) {
     for note in project.warnings.iter() {
         out.warning(note);
     }
+
     for secret in project.secrets.iter().filter(|_| !args.show_secrets) {
         out.warning(format_args!(
             "secret/{} omitted; use --show-secrets to print it",
             secret.name()
         ));
     }
+
     for build in &project.builds {
         out.warning(format_args!(
             "{}: manifests do not support `build`; build {} with `clusterctl image build`",
             build.location, build.image
         ));
     }
+
     if project.workloads.iter().any(|workload| !workload.depends_on.is_empty()) {
         out.warning(
             "manifests do not support `depends_on` between workloads; all workloads will start at \

@@ -59,13 +59,16 @@ pub(crate) async fn cordon(
             validate_only: args.dry_run,
             ..Default::default()
         };
+
         client
             .call(async |channel| {
                 NodeServiceClient::new(channel).cordon_node(request.clone()).await
             })
             .await?;
+
         out.line(format_args!("node/{} cordoned{}", request.name, dry_suffix(args.dry_run)))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -82,12 +85,15 @@ pub(crate) async fn uncordon(
             validate_only: args.dry_run,
             ..Default::default()
         };
+
         client
             .call(async |channel| {
                 NodeServiceClient::new(channel).uncordon_node(request.clone()).await
             })
             .await?;
+
         out.line(format_args!("node/{} uncordoned{}", request.name, dry_suffix(args.dry_run)))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }

@@ -85,15 +85,18 @@ pub(crate) async fn run(
             (None, Some(to)) => unless_interrupted(upload(args.clone(), to, client, out)).await,
             _ => bail_usage!("exactly one of source and destination must be TASK:PATH"),
         };
+
     let Some(warnings) = warnings
         .with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
     else {
         out.note("Interrupted. Files that were fully copied remain at the destination.");
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
+
     for warning in warnings.iter() {
         out.warning(printable(warning, ""));
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -148,6 +151,7 @@ async fn download(
             "refusing to write a tar archive to a terminal; redirect the output or specify a path"
         );
     }
+
     let request = CopyOutRequest { task, container, path, follow_link: args.follow_link };
     let mut responses =
         client.call(async |channel| containers(channel).copy_out(request.clone()).await).await?;
@@ -155,8 +159,10 @@ async fn download(
     let archive =
         SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
     let storing = spawn_blocking(move || args.store(archive, top_name(&request.path)));
+
     let received =
         unless_interrupted(receive(&mut responses, chunks, TransferProgress::new(out))).await;
+
     // Join the thread even after an error or Ctrl-C, so that it removes its partial file.
     let stored = storing.await?;
     let Some(mut warnings) = received? else { return Ok(None) };
@@ -164,6 +170,7 @@ async fn download(
         warnings
             .push(format!("skipped {}: devices and named pipes are not copied", path.display()));
     }
+
     Ok(Some(warnings))
 }
 
@@ -181,6 +188,7 @@ async fn receive(
             ResponseMessage::Done(done) => return Ok(done.warnings),
         };
         progress.add(&chunk);
+
         if chunks.send(chunk).await.is_err() {
             return Ok(Vec::new());
         }
@@ -203,6 +211,7 @@ async fn upload(
     let start = CopyInStart { task, container, path, name: name.to_owned(), owners: args.archive };
     let (requests, queue) = mpsc::channel(QUEUED_CHUNKS);
     requests.send(CopyInRequest { message: Some(Message::Start(start)) }).await?;
+
     let chunks = ChunkWriter { requests: requests.clone(), progress: TransferProgress::new(out) };
     let sending = async {
         match spawn_blocking(move || args.load(BufWriter::with_capacity(CHUNK_BYTES, chunks)))
@@ -216,6 +225,7 @@ async fn upload(
             }
         }
     };
+
     let unpacking =
         async { Ok(service.copy_in(ReceiverStream::new(queue)).await.map_err(CallError::from)?) };
     let ((), response) = tokio::try_join!(sending, unpacking)?;

@@ -104,6 +104,7 @@ pub(crate) async fn run(
         done = bundle(args, connection, out) => return done.map(|()| ExitCode::SUCCESS),
     };
     out.note("interrupted; no file was written");
+
     Ok(ExitCode::from(code))
 }
 
@@ -115,20 +116,24 @@ async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Printer) -
     for missing in &collected.missing {
         out.warning(missing);
     }
+
     ensure!(
         collected.files_collected > 0,
         "failed to collect any data; {} was not written",
         to.display()
     );
+
     let CollectedBundle { archive, parts, .. } = collected;
     let size = archive.finish()?;
     out.line(format_args!("wrote {} ({}): {parts}", to.display(), bytes(size)))?;
+
     if parts.task_logs > 0 {
         out.note(
             "the bundle includes task logs, which may contain your users' data (use --no-logs to \
              exclude them)",
         );
     }
+
     Ok(())
 }
 

@@ -91,9 +91,11 @@ pub(crate) async fn run(
         targets(args, manifests.as_ref(), connection.namespace())?;
     let client = connection.client()?;
     check_unambiguous(&client, &args.target, connection.namespace()).await?;
+
     if let Some(manifests) = &manifests {
         project::check_owner(&client, manifests, out).await?;
     }
+
     let project = manifests.and_then(|manifests| manifests.project);
     let options = DeleteOptions {
         dry_run: args.dry_run,
@@ -104,6 +106,7 @@ pub(crate) async fn run(
     };
     let (deleted, code) = delete_objects(&client, &first, options, out).await?;
     let mut codes = vec![code];
+
     for (kind, name) in others {
         // In a dry run the workloads still use their secrets, so the schedulers would reject the
         // deletion.
@@ -114,12 +117,15 @@ pub(crate) async fn run(
             ))?;
             continue;
         }
+
         let other = ObjectSelection { kind, names: vec![name] };
         codes.push(delete_objects(&client, &other, options, out).await?.1);
     }
+
     if !args.dry_run {
         report_when_deleted(&client, &deleted, args.wait, out).await?;
     }
+
     // A namespace can be deleted only once the volumes of its workloads are gone.
     codes.push(delete_and_wait(&client, &namespaces, options, args.wait, out).await?);
     if let Some(project) = project.as_ref().filter(|_| args.volumes) {
@@ -130,9 +136,11 @@ pub(crate) async fn run(
                 .1,
         );
     }
+
     if let Some(project) = project.filter(|_| !args.dry_run) {
         project::delete_namespace(&client, &project, out).await?;
     }
+
     Ok(codes.into_iter().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS))
 }
 
@@ -184,6 +192,7 @@ fn targets(args: &Args, manifests: Option<&Manifests>, namespace: &str) -> anyho
         defined.map(|manifest| Ok((manifest.kind().parse()?, manifest.name().to_owned())));
     let mut others: Vec<(ObjectKind, String)> = defined.collect::<Result<_, UsageError>>()?;
     others.sort_by_key(|(kind, _)| is_secret(*kind));
+
     let [workloads, namespaces] = [ObjectKind::Workload, ObjectKind::Namespace].map(|kind| {
         let names =
             others.extract_if(.., |(other, _)| *other == kind).map(|(_, name)| name).collect();
@@ -195,6 +204,7 @@ fn targets(args: &Args, manifests: Option<&Manifests>, namespace: &str) -> anyho
     if args.compose != ComposeArgs::default() {
         bail_usage!("--project-name, --profile and --env-file require -f");
     }
+
     let target =
         ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target, namespace)?;
     if args.force && target.kind != ObjectKind::Node {
@@ -203,5 +213,6 @@ fn targets(args: &Args, manifests: Option<&Manifests>, namespace: &str) -> anyho
     if args.volumes && target.kind != ObjectKind::Workload {
         bail_usage!("--volumes applies only to workloads");
     }
+
     Ok(Targets { first: target, others, namespaces })
 }

@@ -60,6 +60,7 @@ pub(super) async fn describe_objects(
         if i > 0 {
             out.line("")?;
         }
+
         out.bytes(render::describe(&object, &parts, unix_ms())?.as_bytes())?;
         out.bytes(usage(client, &object).await.unwrap_or_default().as_bytes())?;
         if kind == ObjectKind::Node
@@ -72,6 +73,7 @@ pub(super) async fn describe_objects(
             ))?;
         }
     }
+
     Ok(())
 }
 
@@ -81,6 +83,7 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
     /// Maximum number of tasks in the usage table of `clusterctl describe`, which lists the busiest
     /// first.
     const MAX_USAGE_ROWS: usize = 20;
+
     let kind = object.kind();
     let name = object.name();
     let (workload, node) = match object {
@@ -92,6 +95,7 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
     let mut tasks = fetch_task_usage(client, workload, node).await.ok()?;
     tasks.retain(|task| kind != ObjectKind::Task || task.task == name);
     tasks.truncate(MAX_USAGE_ROWS);
+
     (!tasks.is_empty()).then(|| describe::section("Usage", &task_table(&tasks, Scope::FULL_NAMES)))
 }
 

@@ -68,6 +68,7 @@ async fn list(
             FileChange::Changed | FileChange::Unspecified => ('C', "changed"),
             FileChange::Deleted => ('D', "deleted"),
         };
+
         match format {
             ReportFormat::Table => {
                 out.line(format_args!("{letter} {}", printable(&change.path, "")))?
@@ -75,8 +76,10 @@ async fn list(
             ReportFormat::Json => items.push(json!({ "change": word, "path": change.path })),
         }
     }
+
     if format == ReportFormat::Json {
         out.json(&json!({ "items": items }))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }

@@ -40,5 +40,6 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
             out.table(&["CHECK", "RESULT"], findings.iter().map(row))?;
         }
     }
+
     Ok(if findings.iter().any(Finding::is_problem) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

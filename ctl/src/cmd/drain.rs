@@ -108,6 +108,7 @@ pub(crate) async fn run(
     let started = Instant::now();
     let plan = drain(client, node, args.deadline, args.dry_run).await?;
     show(out, node, &plan, args.dry_run)?;
+
     if args.dry_run {
         out.note(DRY_RUN_NOTE);
         let is_late = plan.fallbacks.iter().any(|fallback| fallback.method() == DrainMethod::Late);
@@ -117,9 +118,11 @@ pub(crate) async fn run(
             ExitCode::FAILURE
         });
     }
+
     if !args.wait.is_enabled() {
         return Ok(ExitCode::SUCCESS);
     }
+
     let what = format!("waiting for node/{node} (still draining)");
     let emptied =
         with_timeout(client, &what, out, async |out| until_empty(client, node, &plan, out).await);
@@ -127,12 +130,14 @@ pub(crate) async fn run(
         out.note(still_draining_note(node));
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
+
     for task in &lost {
         out.warning(format_args!(
             "{node} was lost before {task} was migrated: the task lost its memory and will \
              restart on another node if possible"
         ));
     }
+
     if remaining.is_empty() && lost.is_empty() {
         out.line(format_args!("node/{node} drained"))?;
         if let Some(late) =
@@ -144,16 +149,20 @@ pub(crate) async fn run(
             ));
             return Ok(ExitCode::FAILURE);
         }
+
         let outlived =
             wait_for_connections(client, node, args.connections.unwrap_or_default(), out);
         return Ok(unless_interrupted(outlived).await?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)));
     }
+
     for BlockedTask { task, reason } in &remaining {
         out.warning(format_args!("{task} is still on {node}: {reason}"));
     }
+
     if !remaining.is_empty() {
         out.note(BLOCKED_TASKS_HINT);
     }
+
     out.note(still_draining_note(node));
     Ok(ExitCode::FAILURE)
 }
@@ -174,6 +183,7 @@ async fn wait_for_connections(
             return Ok(ExitCode::SUCCESS);
         };
         let Some(left) = connections::summary(&routed) else { return Ok(ExitCode::SUCCESS) };
+
         let left = format!("external connections still routed through {node}: {left}");
         if Instant::now() >= ends {
             drop(waiting);
@@ -183,6 +193,7 @@ async fn wait_for_connections(
             ));
             return Ok(if limit.is_zero() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
+
         waiting.set_message(out, left);
         tokio::time::sleep(CONNECTIONS_POLL_INTERVAL).await;
     }
@@ -232,6 +243,7 @@ fn show(
         Some(table) => out.bytes(table.as_bytes())?,
         None => out.line("no tasks to migrate")?,
     }
+
     Ok(())
 }
 
@@ -268,6 +280,7 @@ async fn until_empty(
     let mut migrations = client.watch(Selection::default()).await?;
     let mut polls = tokio::time::interval(PLAN_POLL_INTERVAL);
     polls.reset();
+
     let mut drain = DrainTracker::new(node, &plan.blocked);
     let mut waiting = Spinner::new(out);
     loop {
@@ -282,6 +295,7 @@ async fn until_empty(
             }
             _ = polls.tick() => true,
         };
+
         if drain.is_idle() && (is_due || drain.pending_count() == 0) {
             let plan = refresh_plan(client, node).await?;
             drain.blocked = names(&plan.blocked);
@@ -291,6 +305,7 @@ async fn until_empty(
                 return Ok(DrainOutcome { remaining: plan.blocked, lost });
             }
         }
+
         if drain.is_synced() {
             waiting.set_message_quietly(out, drain.progress());
         }
@@ -380,12 +395,14 @@ impl DrainTracker<'_> {
         if migration.source != self.node && migration.target != self.node {
             return None;
         }
+
         let over = is_finished(&migration);
         let known = self.migrations.insert(migration.name().into(), migration.clone());
         let was_going = known.is_some_and(|before| !is_finished(&before));
         if !(over && was_going && migration.source == self.node) {
             return None;
         }
+
         let Migration { task, target, failure, .. } = &migration;
         let name = migration.name();
         Some(if migration.phase() == MigrationPhase::Aborted {
@@ -482,6 +499,7 @@ mod tests {
                 drain.migration(WatchEvent::Updated(migration));
             }
         }
+
         assert_eq!(drain.unmigrated(), ["web-1"]);
     }
 }

@@ -53,12 +53,14 @@ pub(crate) async fn run(
         &args.target,
         connection.namespace(),
     )?;
+
     if ![ObjectKind::Workload, ObjectKind::Namespace].contains(&kind) {
         bail_usage!(
             "only workloads and namespaces can be edited, not objects of kind {}",
             kind.singular()
         );
     }
+
     let [name] = &names[..] else {
         bail_usage!("only one {} can be edited at a time", kind.singular());
     };
@@ -75,6 +77,7 @@ pub(crate) async fn run(
     let before = yaml(&object.for_people())?;
     let path = write_temp_manifest(name, &before)?;
     let edited = open_editor(&path).await;
+
     let after = std::fs::read_to_string(&path)
         .with_context(|| format!("failed to read {}", path.display()))?;
     if after == before || after.trim().is_empty() {
@@ -83,6 +86,7 @@ pub(crate) async fn run(
         out.line(format_args!("{}/{name} unchanged", kind.singular()))?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let applied = match edited {
         Ok(()) => {
             unless_interrupted(apply::run(&apply::Args::for_file(&path), connection, out)).await
@@ -90,6 +94,7 @@ pub(crate) async fn run(
         Err(error) => Err(error),
     };
     let applied = applied.and_then(|code| code.context("interrupted"));
+
     match &applied {
         Ok(_) => std::fs::remove_file(&path)?,
         Err(_) => out.note(format_args!(
@@ -97,10 +102,12 @@ pub(crate) async fn run(
             path.display()
         )),
     }
+
     let code = applied?;
     if !args.wait.is_enabled() || kind == ObjectKind::Namespace {
         return Ok(code);
     }
+
     let client = connection.client()?;
     let goal = WaitGoal::after_apply(&client.get(name).await?);
     // The editor's Ctrl-C handler is still installed.
@@ -121,6 +128,7 @@ async fn open_editor(path: &Path) -> anyhow::Result<()> {
     let editor = variable("VISUAL").or_else(|| variable("EDITOR")).unwrap_or_else(|| "vi".into());
     // Ignore Ctrl-C while the editor is running.
     let _ignored = signal(SignalKind::interrupt())?;
+
     // Run through a shell, because the variable may contain arguments.
     let mut shell = tokio::process::Command::new("sh");
     shell.arg("-c").arg(format!("{editor} \"$0\"")).arg(path);
@@ -129,5 +137,6 @@ async fn open_editor(path: &Path) -> anyhow::Result<()> {
         status.success(),
         "editor `{editor}` failed ({status}); set $VISUAL or $EDITOR to use a different one"
     );
+
     Ok(())
 }

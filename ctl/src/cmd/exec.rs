@@ -91,6 +91,7 @@ pub(crate) async fn run(
     if no_terminal {
         out.warning("unable to use a TTY: stdin is not a terminal");
     }
+
     let tty = args.tty && !no_terminal;
     let start = ExecStart {
         task: bare_name(ObjectKind::Task, &args.task)?,
@@ -110,20 +111,24 @@ pub(crate) async fn run(
     if start.command.first().is_none_or(String::is_empty) {
         bail_usage!("a command is required: `clusterctl exec TASK COMMAND`");
     }
+
     let call = async |channel, requests| containers(channel).exec(requests).await;
     let (requests, output) =
         open_streams(client, ExecRequest { message: Some(Input::Start(start)) }, call).await?;
+
     // Every exit path from here drops `raw`, which restores the terminal.
     let raw = (tty && args.stdin)
         .then(RawMode::enter)
         .transpose()
         .context("failed to put the terminal into raw mode")?;
+
     if args.stdin {
         std::thread::spawn({
             let requests = requests.clone();
             move || send_stdin(&requests)
         });
     }
+
     let code = relay(output, requests, tty, out).await;
     drop(raw);
     Ok(ExitCode::from(code?))
@@ -229,6 +234,7 @@ mod tests {
             let Ok(Cli { command: Command::Exec(args), .. }) = cli else {
                 panic!("{line}: {cli:?}")
             };
+
             assert_eq!(
                 (args.task.as_str(), args.command.join(" ")),
                 ("redis-0", words.join(" ")),

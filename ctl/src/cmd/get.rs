@@ -116,10 +116,12 @@ async fn show_all(
     if *watch || args.filter != ObjectFilter::default() {
         bail_usage!("`get all` can't watch or filter; name one kind, as in `get tasks -w`");
     }
+
     let mut lists = Vec::new();
     for kind in [ObjectKind::Workload, ObjectKind::Task, ObjectKind::Volume] {
         lists.push(object::select(client, kind, &kind.selection(selector, scope)).await?);
     }
+
     lists.retain(|list| !list.is_empty());
     let style = PrintOptions { headers: !no_headers, scope, ..style(*output) };
     if !output.is_human_readable() {
@@ -136,6 +138,7 @@ async fn show_all(
                 .as_bytes(),
         )?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -191,6 +194,7 @@ async fn show(
     if !target.names.is_empty() && !args.selector.is_empty() {
         bail_usage!("names cannot be combined with --selector");
     }
+
     if !target.names.is_empty()
         && scope == Scope::All
         && target.kind.namespacing() == Namespacing::InName
@@ -199,8 +203,10 @@ async fn show(
             "names cannot be combined with --all-namespaces; use -n NAMESPACE or NAME.NAMESPACE"
         );
     }
+
     let scope = if target.kind.namespacing() == Namespacing::None { Scope::All } else { scope };
     let style = PrintOptions { headers: !args.no_headers, scope, ..style(args.output) };
+
     // Objects that are named, or whose events are asked for, may be in any namespace.
     let is_specific = !target.names.is_empty() || filter.names_objects();
     let selection =
@@ -211,10 +217,12 @@ async fn show(
         let watch = ObjectWatch::open(client, target.kind, selection).await?;
         return follow(client, watch, shows, WatchTable::new(target.kind, style), out).await;
     }
+
     let quorum_lost = async {
         tokio::time::sleep(QUORUM_CHECK_DELAY).await;
         client_without_quorum(client).await
     };
+
     // Cancel-safe: both arms only read.
     let (mut objects, code) = tokio::select! {
         objects = fetch(client, &target, &selection) => (objects?, ExitCode::SUCCESS),
@@ -228,17 +236,20 @@ async fn show(
         }
     };
     objects.retain(|object| filter.matches(object, style.now_ms));
+
     if objects.is_empty() && args.output.is_human_readable() {
         // Without a quorum, looking up the namespace would only time out.
         let scope = if code == ExitCode::SUCCESS { scope } else { Scope::All };
         out.note(none_found(client, target.kind.plural(), scope).await);
     }
+
     out.objects(&objects, style, target.names.len() == 1)?;
     if let Some(Object::Task(task)) = objects.iter().find(
         |one| matches!(one, Object::Task(task) if task.node_silent && !task.message.is_empty()),
     ) {
         out.warning(&task.message);
     }
+
     Ok(code)
 }
 
@@ -254,10 +265,12 @@ async fn fetch(
     if target.names.is_empty() {
         return Ok(object::select(client, target.kind, selection).await?);
     }
+
     let mut objects = Vec::new();
     for name in &target.names {
         objects.push(object::get(client, target.kind, name).await?);
     }
+
     Ok(objects)
 }
 
@@ -285,6 +298,7 @@ async fn follow(
             }
             WatchEvent::Synced | WatchEvent::Restarted => continue,
         };
+
         // Print a task one last time when it leaves the selected node.
         let was_shown = shown.remove(&object.name()).is_some();
         match shows(&object) {
@@ -295,6 +309,7 @@ async fn follow(
             false if !was_shown => continue,
             true | false => {}
         }
+
         let change = |encoding: Encoding| Change { object: encoding.adapt(object.json()), removed };
         match style.format {
             Format::Table | Format::Wide => columns.row(out, &object, removed)?,
@@ -354,6 +369,7 @@ impl<'a> WatchTable<'a> {
             }
             return Ok(());
         }
+
         let style = PrintOptions { now_ms: unix_ms(), ..self.style };
         let mut cells = render::row(object, style);
         let name_at = render::heading(self.kind, style).iter().position(|title| *title == "NAME");
@@ -363,6 +379,7 @@ impl<'a> WatchTable<'a> {
         if style.format == Format::Table {
             cells.push(object.remark(style.now_ms));
         }
+
         self.widths = table::widths(&self.widths, std::iter::once(&cells));
         out.line(table::padded(&cells, &self.widths))
     }

@@ -163,6 +163,7 @@ pub(crate) async fn run(
                 target: target.clone(),
                 validate_only: false,
             };
+
             let image = client
                 .call(async |channel| {
                     ImageServiceClient::new(channel).tag_image(request.clone()).await
@@ -183,6 +184,7 @@ pub(crate) async fn run(
             return Ok(deletion::delete_objects(client, &images, how, out).await?.1);
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -196,6 +198,7 @@ async fn import(
 ) -> anyhow::Result<Vec<Image>> {
     anyhow::ensure!(!path.is_dir(), "{} is a directory; archive it with tar first", path.display());
     let size_bytes = upload::checked_size(path)?;
+
     // Ignore parse errors: the node reports what is wrong with the archive.
     let names =
         if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
@@ -231,5 +234,6 @@ pub(super) fn report(
             out.objects(&images, style(format), single)?;
         }
     }
+
     Ok(())
 }

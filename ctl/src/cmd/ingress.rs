@@ -140,17 +140,20 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
             out.line("---").map_err(Into::into).and_then(|()| out.yaml(document))
         });
     }
+
     let definitions: Vec<_> = documents.iter().map(definition).collect::<Result<_>>()?;
     send(client, definitions, wire::ApplyRequest::default(), out).await?;
     if args.wait.is_enabled() {
         wait_until_ready(client, vec![WaitGoal::after_apply(&client.get(WORKLOAD).await?)], out)
             .await?;
     }
+
     let floating_ip = client
         .find::<wire::Task>(&task())
         .await?
         .map(|task| task.floating_ip)
         .filter(|ip| !ip.is_empty());
+
     match floating_ip {
         Some(address) => out.line(format_args!(
             "ingress enabled on {address}; point your hosts' DNS records at it"
@@ -161,6 +164,7 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
         ))?,
         None => out.line("ingress enabled")?,
     }
+
     Ok(())
 }
 
@@ -175,6 +179,7 @@ async fn documents(
     if client.find::<wire::Namespace>(NAMESPACE).await?.is_none() {
         documents.push(document("Namespace", NAMESPACE, ("spec", json!({}))));
     }
+
     if client.find::<wire::Secret>(ROUTES_SECRET).await?.is_none() {
         let first = format!(
             "{{\n\tadmin off\n}}\n:{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond 404\n}}\n"
@@ -185,6 +190,7 @@ async fn documents(
             ("data", json!({ CADDYFILE_KEY: first })),
         ));
     }
+
     let floating_ip = match args.floating_ip.clone() {
         Some(chosen) => Some(chosen).filter(|chosen| chosen != "none"),
         None => default_floating_ip(client).await?,
@@ -196,6 +202,7 @@ async fn documents(
     if has_options || client.find::<wire::Config>(OPTIONS_CONFIG).await?.is_none() {
         documents.push(document("Config", OPTIONS_CONFIG, ("data", options(args)?)));
     }
+
     documents.push(document("Workload", WORKLOAD, ("spec", spec(settings, floating_ip))));
     Ok(documents)
 }
@@ -207,6 +214,7 @@ async fn default_floating_ip(client: &Client) -> Result<Option<String>> {
     {
         return Ok(Some(spec.floating_ip).filter(|ip| !ip.is_empty()));
     }
+
     let pools = client.list::<wire::IpPool>(&Selection::default()).await?;
     let is_allowed = |spec: wire::IpPoolSpec| {
         spec.namespaces.is_empty() || spec.namespaces.contains(&NAMESPACE.into())
@@ -219,12 +227,14 @@ fn options(args: &EnableArgs) -> Result<Value> {
     let mut lines = Vec::new();
     lines.extend(args.email.iter().map(|email| format!("email {email}")));
     lines.extend(args.acme_server.iter().map(|url| format!("acme_ca {url}")));
+
     if let Some(path) = &args.acme_ca {
         data["acme-ca.pem"] = std::fs::read_to_string(path)
             .with_context(|| format!("failed to read {}", path.display()))?
             .into();
         lines.push(format!("acme_ca_root {OPTIONS_DIR}/acme-ca.pem"));
     }
+
     data[OPTIONS_KEY] = ([lines, args.options.clone()].concat().join("\n") + "\n").into();
     Ok(data)
 }
@@ -246,6 +256,7 @@ fn spec(settings: &ContainerSettings, floating_ip: Option<String>) -> Value {
         "volumes": [{ "name": "data", "mountPath": "/data", "size": "256Mi", "replicas": 2, "replicationInterval": "10s", "maxLag": "365days" }],
         "healthcheck": { "http": { "port": STATUS_PORT, "path": "/healthz" }, "interval": "5s", "timeout": "5s", "failureThreshold": 6 },
     });
+
     json!({
            "floatingIP": floating_ip, "priority": i32::MAX, "onNodeLoss": "restart",        "lease": "0s",
     "update": { "minReady": "2s" },
@@ -266,12 +277,14 @@ async fn disable(client: &Client, out: &mut Printer) -> Result<()> {
             request_id: request_id(),
             ..Default::default()
         };
+
         client
             .call(async |channel| {
                 WorkloadServiceClient::new(channel).delete_workload(request.clone()).await
             })
             .await?;
     }
+
     let is_gone = |workload: Option<&wire::Workload>| workload.map_or(Break(()), |_| Continue(()));
     let gone = async |_: &mut Printer| Ok(client.wait(WORKLOAD, is_gone).await?);
     with_timeout(client, "waiting for the ingress to stop", out, gone).await?;
@@ -290,6 +303,7 @@ async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     let (_requests, mut responses) = open_streams(client, first, call).await.context(
         "failed to reach the ingress; try again, or see `clusterctl ingress enable` if it is off",
     )?;
+
     loop {
         match next(&mut responses)
             .await?

@@ -49,10 +49,12 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
             "pass the token on standard input or with --token-file, because `ps` shows arguments"
         );
     }
+
     let token: JoinToken = read_token(args, out)?.parse()?;
     let machine = Machine::this().await?;
     machine.check_cluster(Some(token.cluster_id()))?;
     machine.prepare(&args.install, out).await?;
+
     let setup =
         Setup::new(&machine, &args.settings, token.schedulers().first().map(String::as_str))?;
     let starting =
@@ -60,6 +62,7 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
     if let Some(time_ms) = starting.filter(|_| !args.no_wait) {
         step(out, "waiting for the agent to connect".into(), setup.wait_for_agent(time_ms)).await?;
     }
+
     out.line(format_args!("node/{} joined", setup.name))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -69,9 +72,11 @@ fn read_token(args: &Args, out: &mut Printer) -> anyhow::Result<String> {
         // The path may be a token, so the error leaves it out.
         return std::fs::read_to_string(path).context("failed to read the file of --token-file");
     }
+
     if stdin().is_terminal() {
         out.note("Paste the join token, and press Enter:");
     }
+
     stdin()
         .lines()
         .next()

@@ -105,11 +105,13 @@ pub(crate) async fn run(
                 _ => JoinTokenKind::Node,
             };
             let (token, text) = create(client, labels.request(kind, name.as_deref()), *ttl).await?;
+
             out.note(format_args!(
                 "join token {} expires at {}",
                 token.id,
                 rfc3339(token.expires_at.ms())
             ));
+
             out.line(text)?;
         }
         Command::List { output } => list(*output, client, out).await?,
@@ -118,6 +120,7 @@ pub(crate) async fn run(
             out.line(format_args!("join token {id} revoked"))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -144,6 +147,7 @@ pub(super) async fn with_token(
     let (token, text) = create(client, request, Duration::from_secs(600)).await?;
     let joined = join(text).await;
     let all = get_all(client).await;
+
     // On failure, the token expires.
     let _ = delete(client, &token.id).await;
     let used = joined
@@ -187,6 +191,7 @@ async fn list(format: Format, client: &Client, out: &mut Printer) -> anyhow::Res
             labels.join(","),
         ]
     };
+
     match format {
         Format::Data(encoding) => out.data(encoding, &Json::of(&all))?,
         Format::Name => all.tokens.iter().try_for_each(|token| out.line(&token.id))?,
@@ -194,6 +199,7 @@ async fn list(format: Format, client: &Client, out: &mut Printer) -> anyhow::Res
             out.table(&["ID", "KIND", "EXPIRES", "USED BY", "LABELS"], all.tokens.iter().map(row))?;
         }
     }
+
     Ok(())
 }
 

@@ -50,6 +50,7 @@ pub(crate) async fn run(
         validate_only: args.dry_run,
         ..Default::default()
     };
+
     for label in &args.labels {
         match (label.split_once('='), label.strip_suffix('-')) {
             (Some((key, value)), _) => drop(request.set.insert(key.into(), value.into())),
@@ -59,9 +60,11 @@ pub(crate) async fn run(
             }
         }
     }
+
     client
         .call(async |channel| NodeServiceClient::new(channel).label_node(request.clone()).await)
         .await?;
     out.line(format_args!("{}/{} labeled{}", args.kind, request.name, dry_suffix(args.dry_run)))?;
+
     Ok(ExitCode::SUCCESS)
 }

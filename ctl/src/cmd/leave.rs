@@ -35,6 +35,7 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
         (Role::Node, "the node and its containers", "volumes"),
         (Role::Scheduler, "the scheduler", "backups"),
     ];
+
     for (role, what, contents) in
         roles.into_iter().filter(|(role, ..)| args.only.is_none_or(|only| only == *role))
     {
@@ -50,9 +51,11 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
             }
         }
     }
+
     if !args.yes {
         out.note("Nothing was changed. To confirm, add --yes");
         return Ok(ExitCode::FAILURE);
     }
+
     Ok(ExitCode::SUCCESS)
 }

@@ -210,6 +210,7 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
     if !matches!(args.command, Command::Status { .. }) {
         require_root()?;
     }
+
     match &args.command {
         Command::Up(up) => bring_up(dir, &up.cluster_options(), up.wait, out).await?,
         Command::AddNode => {
@@ -218,6 +219,7 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
                 nodes < MAX_NODES,
                 "cannot add a node: a local cluster is limited to {MAX_NODES} nodes"
             );
+
             bring_up(
                 dir,
                 &UpOptions { nodes: Some(nodes + 1), ..UpOptions::default() },
@@ -254,6 +256,7 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
             exec(&cluster, member(&cluster, name)?, command)?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -271,9 +274,11 @@ async fn bring_up(
              a label immediately",
         );
     }
+
     if (options.cpu.is_some() || options.memory.is_some()) && Cluster::open(dir)?.is_some() {
         out.warning("--node-cpu and --node-memory take effect when the agents restart");
     }
+
     let mut waiting = Spinner::new(out);
     let mut on_progress = |text| waiting.set_message(out, text);
     let up = async {
@@ -284,17 +289,20 @@ async fn bring_up(
         .await
         .context("failed to start the local cluster (run `clusterctl local down` to clean up)")?;
     drop(waiting);
+
     let Layout { dir, schedulers, nodes, .. } = cluster.layout();
     let schedulers = count(schedulers, "scheduler");
     let nodes = count(nodes, "node");
     let took = start.elapsed().as_secs_f64();
     out.note(format_args!("{schedulers} and {nodes} ready in {} ({took:.1}s)", dir.display()));
+
     if crate::context::resolve(Connection::default()).is_ok_and(|next| next.local_dir().is_none()) {
         out.warning(
             "clusterctl is set to use another cluster; run `clusterctl context use default`, and \
              unset DRAY_SERVER",
         );
     }
+
     Ok(())
 }
 
@@ -413,12 +421,14 @@ mod tests {
         ] {
             assert_eq!(parse_signal(text).ok(), want, "{text}");
         }
+
         assert_eq!(parse_label("node-2:a/b=c=d"), Ok((2, "a/b".to_owned(), "c=d".to_owned())));
         assert!(
             ["node:a=b", "node-2:a", "scheduler-1:a=b", ""]
                 .iter()
                 .all(|text| parse_label(text).is_err())
         );
+
         assert_eq!(parse_timing("tick_ms=20"), Ok(("tick_ms".to_owned(), 20)));
         assert!(
             ["tick_ms", "=2", "a b=2", "x=y", "x=-1"]

@@ -107,6 +107,7 @@ pub(crate) async fn run(
             "-n selects a namespace; for the last lines, use --tail {namespace}"
         ));
     }
+
     let out = RefCell::new(out);
     let tasks = match &args.task {
         Some(name) => tasks_named(client, &bare_name(ObjectKind::Task, name)?).await?,
@@ -123,6 +124,7 @@ pub(crate) async fn run(
         LogPrinter::new(args, task.clone(), client, &out).run().await?;
         return Ok(ExitCode::SUCCESS);
     }
+
     // Without `--follow`, print the logs one after another instead of interleaving them.
     let concurrency = if args.follow { tasks.len() } else { 1 };
     let logs = tasks.into_iter().map(|name| {
@@ -151,6 +153,7 @@ async fn tasks_named(client: &Client, name: &str) -> anyhow::Result<Vec<String>>
     if name.parse::<TaskId>().is_ok() {
         return Ok(vec![name.to_owned()]);
     }
+
     // Fails with "not found" if the workload doesn't exist.
     client.get::<Workload>(name).await?;
     let theirs = tasks_of(client, name).await?;
@@ -159,6 +162,7 @@ async fn tasks_named(client: &Client, name: &str) -> anyhow::Result<Vec<String>>
         "workload/{name} has no tasks; run `clusterctl rollout history {name}` to see why the \
          last one failed"
     );
+
     Ok(theirs.iter().map(|task| task.name().into()).collect())
 }
 
@@ -196,6 +200,7 @@ impl<'a> LogPrinter<'a> {
             since: args.since.and_then(time::duration),
             after: None,
         };
+
         LogPrinter {
             args,
             client,
@@ -225,10 +230,12 @@ impl<'a> LogPrinter<'a> {
         for line in std::mem::take(&mut self.lines).finish() {
             self.print_line(&line)?;
         }
+
         // Add a newline so that the shell prompt starts on its own line.
         if let Some(stream) = self.mid_line.into_iter().find(|stream| is_terminal(*stream)) {
             self.out.borrow_mut().log(stream, b"\n")?;
         }
+
         copied
     }
 
@@ -255,6 +262,7 @@ impl<'a> LogPrinter<'a> {
                 }
                 Err(error) => return Err(error.into()),
             }
+
             retry = RetryPolicy::UntilTimeout;
             tokio::time::sleep(RECONNECT_DELAY).await;
         }
@@ -278,6 +286,7 @@ impl<'a> LogPrinter<'a> {
             for line in response.lines.iter() {
                 self.print(line)?;
             }
+
             // Resume the next stream where this one left off.
             let after = response.read.or(self.request.after);
             self.request =
@@ -289,11 +298,13 @@ impl<'a> LogPrinter<'a> {
         if self.args.timestamps || !self.prefix.is_empty() {
             return self.lines.add(piece).map_or(Ok(()), |line| self.print_line(&line));
         }
+
         if piece.text.ends_with(b"\n") {
             self.mid_line.remove(&piece.stream());
         } else {
             self.mid_line.insert(piece.stream());
         }
+
         self.out.borrow_mut().log(piece.stream(), &piece.text)
     }
 

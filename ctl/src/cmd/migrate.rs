@@ -251,9 +251,11 @@ pub(crate) async fn run(
         out.note(format_args!("all selected tasks are already running on {target}"));
         return show(args, Vec::new(), out);
     }
+
     if args.dry_run {
         return dry_run::run(args, &tasks, &target, client, out).await;
     }
+
     let started = start::start_migrations(args, &tasks, &target, client).await?;
     started.warn(out);
     let all_started = started.refused.is_empty();
@@ -272,6 +274,7 @@ async fn follow_or_show(
     if quiet && !follows {
         return show(args, migrations, out);
     }
+
     if !quiet {
         for migration in &migrations {
             let started = if args.wait.is_enabled() { "" } else { " started" };
@@ -282,6 +285,7 @@ async fn follow_or_show(
             ))?;
         }
     }
+
     if follows { follow(args, &migrations, client, out).await } else { Ok(ExitCode::SUCCESS) }
 }
 
@@ -295,6 +299,7 @@ async fn follow(
     let Some(ended) = follow::wait_until_finished(started, client, out).await? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
+
     let code = follow::exit_code(&ended);
     match args.output {
         Format::Table | Format::Wide => {
@@ -302,6 +307,7 @@ async fn follow(
         }
         Format::Data(_) | Format::Name => drop(show(args, ended, out)?),
     }
+
     Ok(code)
 }
 
@@ -322,12 +328,14 @@ async fn tasks(
     let Some(selector) = &args.selector else {
         return Ok(bare_names(ObjectKind::Task, &args.tasks)?);
     };
+
     let selection = ObjectKind::Task.selection(selector, args.scope.or(namespace));
     let mut running = client.list::<wire::Task>(&selection).await?;
     running.retain(|task| task.phase() == wire::TaskPhase::Running);
     if running.is_empty() {
         bail_usage!("no running tasks match the selector {selector}");
     }
+
     Ok(running
         .into_iter()
         .filter(|task| task.node != target)
@@ -357,17 +365,20 @@ pub(crate) async fn cancel(
         MigrationServiceClient::new(channel).cancel_migration(request.clone()).await
     };
     let migration = client.call(cancel).await?;
+
     out.line(format_args!(
         "migration/{} canceled; {} stays on {}",
         migration.name(),
         migration.task,
         migration.source
     ))?;
+
     if !migration.group.is_empty() {
         out.note(format_args!(
             "the other migrations in group {} were also canceled",
             migration.group
         ));
     }
+
     Ok(ExitCode::SUCCESS)
 }

@@ -121,6 +121,7 @@ pub(crate) async fn run(
                 .await;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -142,16 +143,19 @@ async fn put(
             limit.clone_from(value);
         }
     }
+
     let request = PutNamespaceRequest {
         namespace: Some(namespace),
         request_id: request_id(),
         validate_only: args.dry_run,
     };
+
     client
         .call(async |channel| {
             NamespaceServiceClient::new(channel).put_namespace(request.clone()).await
         })
         .await?;
+
     Ok(out.line(format_args!("namespace/{} {done}{}", args.name, dry_suffix(args.dry_run)))?)
 }
 

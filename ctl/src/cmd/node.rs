@@ -127,6 +127,7 @@ pub(crate) async fn run(
             out.line(format_args!("node/{name} revoked"))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

@@ -54,9 +54,11 @@ pub(crate) async fn run(
         }
         tasks.push(Object::Task(task));
     }
+
     if !args.output.is_human_readable() {
         out.objects(&tasks, style(args.output), tasks.len() == 1)?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -76,6 +78,7 @@ pub(super) async fn set_paused(
     let task = client
         .call(async |channel| TaskServiceClient::new(channel).pause_task(request.clone()).await)
         .await?;
+
     let judge = |_: &Task, now: Option<&Task>| {
         let now = now.with_context(|| format!("task {name} was deleted while waiting"))?;
         ensure!(
@@ -84,6 +87,7 @@ pub(super) async fn set_paused(
         );
         Ok((now.paused == paused).then(|| now.clone()))
     };
+
     let mut done = with_timeout(client, "waiting for the task's node", out, async |out| {
         wait_for_tasks(client, &[task], judge, out).await
     })

@@ -89,6 +89,7 @@ pub(crate) async fn run(
     let to = target_name(&args.target)?;
     let client = Rc::new(client);
     check_target_exists(&client, &to).await?;
+
     let connections = LocalSet::new();
     for pair in &args.ports {
         let listener = TcpListener::bind((args.address, pair.local)).await;
@@ -106,8 +107,10 @@ pub(crate) async fn run(
             "Forwarding from {}:{} -> {to}:{}",
             args.address, pair.local, pair.remote
         ))?;
+
         connections.spawn_local(serve(listener, client.clone(), to.clone(), pair.remote));
     }
+
     // Exiting the process closes all connections.
     connections.run_until(tokio::signal::ctrl_c()).await?;
     Ok(ExitCode::SUCCESS)

@@ -49,6 +49,7 @@ pub(crate) async fn run(
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
     let listener = listener.with_context(|| format!("failed to listen on port {}", args.port))?;
     out.line(format!("Proxying to tasks and workloads on socks5h://localhost:{}", args.port))?;
+
     let connections = LocalSet::new();
     let client = Rc::new(client);
     let namespace = namespace.to_owned();
@@ -64,6 +65,7 @@ pub(crate) async fn run(
         }
     });
     connections.run_until(tokio::signal::ctrl_c()).await?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -74,11 +76,13 @@ async fn serve(client: &Client, namespace: &str, stream: TcpStream) -> anyhow::R
         proto.reply_error(&ReplyError::CommandNotSupported).await?;
         bail!("unsupported SOCKS command: only TCP CONNECT is supported");
     }
+
     let (name, port) = match target {
         TargetAddr::Domain(name, port) if name.parse::<IpAddr>().is_ok() => (name, port),
         TargetAddr::Domain(name, port) => (qualify(name.trim_end_matches('.'), namespace), port),
         TargetAddr::Ip(address) => (address.ip().to_string(), address.port()),
     };
+
     match Tunnel::open(client, &name, port).await {
         Ok(tunnel) => {
             let stream = proto.reply_success(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))).await?;

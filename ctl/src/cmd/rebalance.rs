@@ -73,6 +73,7 @@ pub(crate) async fn run(
     if args.output.is_human_readable() {
         show(out, args, &plan)?;
     }
+
     let started: Vec<Migration> =
         plan.migrations.iter().filter_map(|planned| planned.migration.clone()).collect();
     let mut code = ExitCode::SUCCESS;
@@ -83,11 +84,13 @@ pub(crate) async fn run(
         if args.output.is_human_readable() {
             follow::print_summaries(client, &ended, args.output, out).await?;
         }
+
         code = follow::exit_code(&ended);
         for (planned, migration) in plan.migrations.iter_mut().zip(ended) {
             planned.migration = Some(migration);
         }
     }
+
     match args.output {
         Format::Table | Format::Wide => {}
         Format::Data(encoding) => out.data(encoding, &encoding.adapt(Json::of(&plan)))?,
@@ -95,6 +98,7 @@ pub(crate) async fn run(
             started.iter().try_for_each(|m| out.line(format_args!("migration/{}", m.name())))?
         }
     }
+
     Ok(code)
 }
 
@@ -113,6 +117,7 @@ fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Res
         out.bytes(table.as_bytes())?;
         out.line("")?;
     }
+
     let loads = plan.nodes.iter().map(|load| {
         let cells = |of: fn(LoadShares) -> u64| {
             [load.before, load.after].map(|shares| shares.map(of).map_or("-".into(), percent))
@@ -125,6 +130,7 @@ fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Res
         .concat()
     });
     out.table(&["NODE", "CPU", "CPU AFTER", "MEMORY", "MEMORY AFTER"], loads)?;
+
     match (plan.migrations.len(), plan.blocked.len()) {
         (0, 0) => {
             out.line("\nno migrations planned: no task would benefit enough to justify the cost")?
@@ -141,6 +147,7 @@ fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Res
         }
         _ => {}
     }
+
     Ok(())
 }
 

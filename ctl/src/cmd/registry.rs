@@ -134,11 +134,13 @@ pub(crate) async fn run(
                 all: *all,
                 validate_only: false,
             };
+
             let response = client
                 .call(async |channel| {
                     RegistryServiceClient::new(channel).logout_registry(request.clone()).await
                 })
                 .await?;
+
             let rest = if response.kept {
                 "; other settings were kept (use --all to remove them)"
             } else {
@@ -147,6 +149,7 @@ pub(crate) async fn run(
             out.line(format_args!("registry/{} logged out{rest}", request.name))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -158,6 +161,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
         None => Default::default(),
     };
     let done = if username.is_empty() { "configured" } else { "logged in" };
+
     let settings = RegistrySettings {
         host: host.clone(),
         authorities_pem: read_pem(&args.authority)?,
@@ -171,6 +175,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
     if settings == (RegistrySettings { host: host.clone(), ..Default::default() }) {
         bail_usage!("no settings specified; use --username or another flag");
     }
+
     let request = LoginRegistryRequest {
         settings: Some(settings),
         replace: args.replace,
@@ -182,12 +187,14 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
         .call_with(RetryPolicy::FailFast, None, send)
         .await
         .with_context(|| format!("failed to log in to {host}"))?;
+
     if response.auth_not_required {
         out.warning(format_args!(
             "{host} did not request authentication, so the password was not verified; to remove \
              it, run `clusterctl registry logout {host}`"
         ));
     }
+
     Ok(out.line(format_args!("registry/{host} {done}"))?)
 }
 
@@ -197,12 +204,15 @@ fn password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {
             .context("failed to read the password from stdin")?;
         return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
     }
+
     if !std::io::stdin().is_terminal() {
         bail_usage!("cannot prompt for a password without a terminal; use --password-stdin");
     }
+
     out.error_bytes(b"Password: ")?;
     let password = crate::terminal::read_hidden();
     out.note("");
+
     password.context("failed to read the password")
 }
 
@@ -219,6 +229,7 @@ fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
         );
         Ok(text + "\n")
     };
+
     files.iter().map(read).collect()
 }
 
@@ -237,6 +248,7 @@ async fn list(client: &Client, format: Format, out: &mut Printer) -> anyhow::Res
             out.table(&heading, all.iter().map(row))?;
         }
     }
+
     Ok(())
 }
 
@@ -252,5 +264,6 @@ fn row(registry: &Registry) -> Vec<String> {
         settings.mirrors.join(","),
         settings.proxy,
     ];
+
     cells.map(|cell| if cell.is_empty() { "-".into() } else { cell }).into()
 }

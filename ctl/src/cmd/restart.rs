@@ -50,9 +50,11 @@ pub(crate) async fn run(
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} restarting{dry}"))?;
     }
+
     if args.wait.is_enabled() && !args.dry_run {
         wait_until_ready(client, wanted, out).await?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -68,6 +70,7 @@ pub(super) async fn send(
         templates.flat_map(|template| template.init_containers.iter().chain(&template.containers));
     let pulls = containers.any(|container| container.image_pull_policy() == PullPolicy::Always);
     let name = workload.name().into();
+
     let request = RestartWorkloadRequest {
         name,
         etag: String::new(),

@@ -126,6 +126,7 @@ pub(crate) async fn run(
         Command::Pause { workload } => set_paused(workload, true, client, out).await?,
         Command::Resume { workload } => set_paused(workload, false, client, out).await?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -146,15 +147,18 @@ async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Re
     let undone: Workload = client.call(undo).await?;
     let status = workload_status(&undone);
     let like = status.revisions.last().map_or(0, |revision| revision.copy_of);
+
     let name = undone.name();
     let dry = dry_suffix(args.dry_run);
     out.line(format_args!(
         "workload/{name} rolling back to revision {like} (new revision {}){dry}",
         status.revision
     ))?;
+
     if args.wait.is_enabled() && !args.dry_run {
         wait_until_ready(client, vec![WaitGoal::for_workload(&undone)], out).await?;
     }
+
     Ok(())
 }
 
@@ -171,12 +175,14 @@ async fn set_paused(
         request_id: request_id(),
         ..Default::default()
     };
+
     client
         .call(async |channel| {
             WorkloadServiceClient::new(channel).pause_rollout(request.clone()).await
         })
         .await?;
     out.line(format_args!("workload/{name} {}", if paused { "paused" } else { "resumed" }))?;
+
     Ok(())
 }
 
@@ -186,11 +192,13 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
         out.bytes(runs(workload, now_ms).as_bytes())?;
         return Ok(());
     }
+
     let status = workload_status(workload);
     if status.revisions.is_empty() {
         out.line(format_args!("workload/{} has no rollout history", workload.name()))?;
         return Ok(());
     }
+
     let row = |known: &Revision| {
         vec![
             known.number.to_string(),
@@ -202,6 +210,7 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     };
     let rows = status.revisions.iter().map(row);
     out.table(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows)?;
+
     for known in &status.revisions {
         if let Some(failure) =
             known.failure.as_ref().filter(|failure| !failure.last_logs.is_empty())
@@ -209,6 +218,7 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
             out.line(format_args!("\nrevision {}: {}", known.number, describe(failure)))?;
         }
     }
+
     Ok(())
 }
 
@@ -229,6 +239,7 @@ fn revision_status(status: &WorkloadStatus, revision: &Revision) -> String {
     if let Some(failure) = &revision.failure {
         return format!("failed: {}: {}", failure.task, failure.reason);
     }
+
     match status.rollout {
         _ if revision.number < status.revision => "replaced".into(),
         Some(rollout) if rollout.paused => "paused".into(),

@@ -140,10 +140,12 @@ pub(crate) async fn run(
             explicit(&name)
         );
     }
+
     if let Err(why) = create(args, &name, client, out).await? {
         out.warning(format_args!("failed to start the container: {why}"));
         return Ok(ExitCode::from(EXIT_CANNOT_START));
     }
+
     if args.detach {
         let started = async |out: &mut Printer| wait_until_started(client, &name, out).await;
         if let Err(why) =
@@ -152,13 +154,16 @@ pub(crate) async fn run(
             out.warning(format_args!("failed to start the container of workload/{name}: {why}"));
             return Ok(ExitCode::from(EXIT_CANNOT_START));
         }
+
         out.line(&name)?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let ended = unless_interrupted(attach(args, &name, client, out)).await;
     if !matches!(&ended, Ok(Some(_))) || args.rm || args.is_interactive() {
         remove(client, &name, out).await;
     }
+
     Ok(ended?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
 }
 
@@ -180,11 +185,13 @@ async fn create(
         }
         results => results?,
     };
+
     if let [Applied::Workload(applied)] = &results[..] {
         for warning in applied.warnings.iter() {
             out.warning(warning);
         }
     }
+
     Ok(Ok(()))
 }
 
@@ -200,12 +207,14 @@ async fn attach(
         out.warning(format_args!("failed to start the container: {why}"));
         return Ok(ExitCode::from(EXIT_CANNOT_START));
     }
+
     if args.is_interactive() {
         let shell = || vec!["sh".to_owned()];
         let argv: Vec<String> = args.entrypoint.iter().chain(&args.command).cloned().collect();
         let command = if argv.is_empty() { shell() } else { argv };
         return exec::run(&exec::Args::new(task, command, args.stdin, args.tty), client, out).await;
     }
+
     let follow = logs::Args::follow(task.clone());
     let mut last_exit = None;
     // Cancel-safe: the watch stores each exit status as soon as it sees it.
@@ -213,6 +222,7 @@ async fn attach(
         followed = logs::run(&follow, client, namespace::of(name), out) => followed?,
         never = watch_exit(client, &task, &mut last_exit) => match never {},
     };
+
     let code = match client.find::<Task>(&task).await? {
         Some(ended) if !ended.suspended.is_empty() => Some(0),
         ended => ended.and_then(|ended| ended.last_exit).or(last_exit).map(|exit| exit.code),
@@ -273,6 +283,7 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         memory: args.memory.map(|memory| memory.to_string()).unwrap_or_default(),
         pids: None,
     };
+
     let idle = args.is_interactive();
     let container = wire::Container {
         name: "main".into(),
@@ -293,6 +304,7 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         resources: Some(wire::Resources { requests: None, limits: Some(limits) }),
         ..Default::default()
     };
+
     let restart = wire::RestartPolicy { mode: RestartMode::Never.into(), ..Default::default() };
     let template = wire::Template {
         containers: vec![container],
@@ -301,6 +313,7 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         stop_signal: if idle { "KILL".into() } else { String::new() },
         ..Default::default()
     };
+
     // An attached client deletes the job itself, after it has read the exit code.
     let ttl = if args.rm && args.detach { Duration::ZERO } else { FINISHED_JOB_TTL };
     Ok(wire::WorkloadSpec {

@@ -58,14 +58,17 @@ pub(crate) async fn run(
         };
         let scaled = client.call(scale).await?;
         wanted.extend(scaled.workload.as_ref().map(WaitGoal::replica_count));
+
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} scaled to {}{dry}", args.replicas))?;
         for warning in scaled.warnings.iter() {
             out.warning(format_args!("workload/{name}: {warning}"));
         }
     }
+
     if args.wait.is_enabled() && !args.dry_run {
         wait_until_ready(client, wanted, out).await?;
     }
+
     Ok(ExitCode::SUCCESS)
 }

@@ -135,6 +135,7 @@ async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyh
             !status.removed_schedulers.contains(&id),
             "scheduler/{id} was removed meanwhile"
         );
+
         match status.schedulers.iter().find(|one| one.id == id) {
             Some(new) if !new.learner => {
                 return Ok(status.schedulers.iter().filter(|one| !one.learner).count());
@@ -150,6 +151,7 @@ async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyh
             Some(_) | None => waiting
                 .set_message(out, format!("scheduler/{id}: unreachable; it doesn't vote yet")),
         }
+
         tokio::time::sleep(PROMOTION_POLL_INTERVAL).await;
     }
 }
@@ -179,15 +181,18 @@ pub(super) async fn remove(
         .schedulers
         .into_iter()
         .partition(|one| one.id == id);
+
     let voters = request_removal(id, dry_run, &client).await?;
     out.line(format_args!(
         "scheduler/{id} removed{}; {}",
         dry_suffix(dry_run),
         fault_tolerance(voters)
     ))?;
+
     if dry_run {
         return Ok(());
     }
+
     edit_contexts(connection, out, |servers| {
         if servers.extract_if(.., |server| leaving.iter().any(|one| one.address == *server)).count()
             > 0
@@ -216,6 +221,7 @@ fn edit_contexts(
     if connection.server.is_empty() || servers == connection.server {
         return Ok(());
     }
+
     let mut config = ClientConfig::load()?;
     let mut edited = Vec::new();
     for (name, context) in
@@ -224,9 +230,11 @@ fn edit_contexts(
         context.servers.clone_from(&servers);
         edited.push(name.clone());
     }
+
     if !edited.is_empty() {
         config.save().context("the cluster was changed, but its context was not")?;
         out.note(format_args!("context {} now uses {}", edited.join(", "), servers.join(", ")));
     }
+
     Ok(())
 }

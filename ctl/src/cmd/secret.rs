@@ -189,11 +189,13 @@ pub(crate) async fn run(
     };
     let stored = put(client, kind, args, args.values.read()?, mode).await;
     let stored = stored.with_context(|| format!("failed to store the values of {}", args.name))?;
+
     if args.output.is_human_readable() {
         stored.report(args.dry_run, out)?;
     } else {
         out.objects(&[stored.object], style(args.output), true)?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -234,6 +236,7 @@ async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::
              keys"
         );
     };
+
     let reveal = async |channel| {
         let name = name.clone();
         let key = key.clone();
@@ -253,5 +256,6 @@ async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::
     for value in client.call(reveal).await?.values.values() {
         out.bytes(value)?;
     }
+
     Ok(ExitCode::SUCCESS)
 }

@@ -108,9 +108,11 @@ pub(crate) async fn run(
         for warning in now.warnings.iter() {
             out.warning(format_args!("statistics are missing for some tasks: {warning}"))
         }
+
         if args.no_stream {
             return Ok(if now.warnings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
+
         before = now;
     }
 }
@@ -127,6 +129,7 @@ fn show(
     if !args.no_stream && out.is_live() && std::io::stdout().is_terminal() {
         out.bytes(CLEAR_SCREEN)?;
     }
+
     Ok(out.table(
         &[scope.column().as_slice(), &COLUMNS].concat(),
         views.iter().map(|view| view.row(scope)),
@@ -150,6 +153,7 @@ impl<'a> ContainerStatsView<'a> {
                 used_us.checked_div(now.node_uptime.ms().checked_sub(before?.node_uptime.ms())?)?;
             Some(permille as f64 / 10.0)
         };
+
         ContainerStatsView {
             task: &now.task,
             container: &now.container,
@@ -180,6 +184,7 @@ impl<'a> ContainerStatsView<'a> {
             |pair: [Option<u64>; 2]| pair.map(|size| size.map_or("-".into(), bytes)).join("/");
         let pressure =
             [self.cpu_pressure_percent, self.memory_pressure_percent, self.io_pressure_percent];
+
         let cells = vec![
             self.container.into(),
             self.node.into(),
@@ -192,6 +197,7 @@ impl<'a> ContainerStatsView<'a> {
                 .map(|share| share.map_or("-".into(), |percent| format!("{percent:.0}%")))
                 .join("/"),
         ];
+
         [scope.cells(self.task), cells].concat()
     }
 }
@@ -213,6 +219,7 @@ mod tests {
             }]
         };
         let before = sample("a", 1_000, 500_000);
+
         for (now, percent) in [
             (sample("a", 3_000, 3_500_000), Some(150.0)),
             (sample("a", 3_000, 1_000), None),

@@ -51,12 +51,14 @@ pub(crate) async fn run(
         validate_only: args.dry_run,
         ..Default::default()
     };
+
     for taint in &args.taints {
         match taint.strip_suffix('-') {
             Some(name) => request.remove.push(name.into()),
             None => request.add.push(taint.clone()),
         }
     }
+
     let node = client
         .call(async |channel| NodeServiceClient::new(channel).taint_node(request.clone()).await)
         .await?;
@@ -66,5 +68,6 @@ pub(crate) async fn run(
         format!("tainted: {}", node.taints.join(", "))
     };
     out.line(format_args!("node/{} {done}{}", node.name(), dry_suffix(args.dry_run)))?;
+
     Ok(ExitCode::SUCCESS)
 }

@@ -124,6 +124,7 @@ pub(crate) async fn run(
             let token = client
                 .call(async |channel| UserServiceClient::new(channel).renew_token(request).await)
                 .await?;
+
             out.line(format_args!(
                 "token {} expires on {}",
                 token.id,
@@ -138,14 +139,17 @@ pub(crate) async fn run(
                 request_id: request_id(),
                 validate_only: false,
             };
+
             client
                 .call(async |channel| {
                     UserServiceClient::new(channel).delete_token(request.clone()).await
                 })
                 .await?;
+
             out.line(format_args!("token {id} of user/{user} revoked"))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -163,11 +167,13 @@ impl TokenFlags {
             renewable: self.renewable,
             validate_only: false,
         };
+
         let created = client
             .call(async |channel| {
                 UserServiceClient::new(channel).create_token(request.clone()).await
             })
             .await?;
+
         if let Some(token) = &created.token {
             out.note(format_args!(
                 "token {} expires on {}",
@@ -175,6 +181,7 @@ impl TokenFlags {
                 token_expiry(token, unix_ms())
             ));
         }
+
         Ok(created)
     }
 }
@@ -192,6 +199,7 @@ pub(super) async fn context_of(
             cluster_status::status(client).await?.schedulers.into_iter().map(|one| one.address),
         );
     }
+
     let roles = client.get::<User>(user).await?.spec.unwrap_or_default().roles;
     let context = ClusterContext {
         servers,
@@ -226,5 +234,6 @@ fn list(user: &User, format: Format, out: &mut Printer) -> anyhow::Result<()> {
             )?;
         }
     }
+
     Ok(())
 }

@@ -84,12 +84,14 @@ pub(crate) async fn run(
         }
         (_, None) => {}
     }
+
     let request = TopRequest { task: wanted.task, container: wanted.container };
     let all = client.call(async |channel| containers(channel).top(request.clone()).await).await?;
     match args.output {
         ReportFormat::Table => out.table(&COLUMNS, all.items.into_iter().map(row))?,
         ReportFormat::Json => out.json(&Json::of(&all))?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -106,6 +108,7 @@ fn row(process: ContainerProcess) -> Vec<String> {
         ..
     } = process;
     let [pid, parent, uid] = [pid, parent, uid].map(|id| id.to_string());
+
     vec![
         pid,
         parent,

@@ -66,6 +66,7 @@ pub(crate) async fn run(
     if connection.namespace.is_some() {
         bail_usage!("the console shows all of your namespaces, and takes no --namespace");
     }
+
     let client = connection.client()?;
     dray_rest::console::dir().map_err(|message| anyhow!(message))?;
     let identify =
@@ -75,6 +76,7 @@ pub(crate) async fn run(
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.with_context(|| format!("failed to listen on port {port}"))?;
     let address = listener.local_addr()?;
+
     let (tokens, token) = watch::channel(new_token());
     // Whatever has used a fixed port before, such as a forwarded task, may have left a service
     // worker on its origin.
@@ -85,6 +87,7 @@ pub(crate) async fn run(
     let mut terminated = signal(SignalKind::terminate())?;
     out.line(link())?;
     out.note(format_args!("This link opens the console as user {user}. Press Ctrl-C to stop"));
+
     let _page = if args.no_browser { None } else { open_browser(&link()) };
     tokio::spawn(axum::serve(listener, router(client, token)).into_future());
     loop {
@@ -134,6 +137,7 @@ async fn admit(
             Reason::Unauthenticated.status("use the latest link that `clusterctl ui` has printed");
         return dray_rest::refuse(&request, status);
     }
+
     request.headers_mut().remove(AUTHORIZATION);
     next.run(request).await
 }
@@ -144,6 +148,7 @@ fn open_browser(link: &str) -> Option<NamedTempFile> {
     ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().find_map(crate::connection::variable)?;
     let mut page = tempfile::Builder::new().prefix("dray-").suffix(".html").tempfile().ok()?;
     write!(page, "<!doctype html><meta http-equiv=refresh content='0;url={link}'>").ok()?;
+
     let mut open = tokio::process::Command::new("xdg-open");
     open.arg(page.path())
         .stdin(Stdio::null())
@@ -151,5 +156,6 @@ fn open_browser(link: &str) -> Option<NamedTempFile> {
         .stderr(Stdio::null())
         .spawn()
         .ok()?;
+
     Some(page)
 }

@@ -112,6 +112,7 @@ pub(crate) async fn run(
             return Ok(deletion::delete_objects(client, &target, Default::default(), out).await?.1);
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -143,9 +144,11 @@ async fn add(
     ensure!(client.find::<User>(name).await?.is_none(), "user/{name} already exists; {another}");
     put(args, User::named(name), client).await?;
     out.note(format_args!("user/{name} created{}", dry_suffix(args.dry_run)));
+
     if args.dry_run {
         return Ok(());
     }
+
     let context = async {
         context_of(name, token.create(name, client, out).await?, client, &connection.server).await
     }
@@ -159,11 +162,13 @@ async fn put(args: &PutArgs, mut user: User, client: &Client) -> anyhow::Result<
     if !args.roles.is_empty() {
         spec.roles = args.roles.iter().map(ToString::to_string).collect();
     }
+
     spec.allow_certificate = args.allow_certificate.unwrap_or(spec.allow_certificate);
     let request =
         PutUserRequest { user: Some(user), request_id: request_id(), validate_only: args.dry_run };
     client
         .call(async |channel| UserServiceClient::new(channel).put_user(request.clone()).await)
         .await?;
+
     Ok(())
 }

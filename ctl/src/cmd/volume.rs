@@ -168,6 +168,7 @@ pub(crate) async fn run(
         Command::Backup(args) => return backup::backup(args, client, namespace, out).await,
         Command::Restore(args) => backup::restore(args, client, namespace, out).await?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -185,11 +186,13 @@ pub(super) async fn attach(
         validate_only: dry_run,
         ..Default::default()
     };
+
     let volume = client
         .call(async |channel| {
             VolumeServiceClient::new(channel).attach_volume(request.clone()).await
         })
         .await?;
+
     let dry = dry_suffix(dry_run);
     Ok(out.line(format_args!(
         "volume/{name} attached as {} on {}{dry}",
@@ -214,16 +217,19 @@ async fn failover(
         request_id: request_id(),
         validate_only: dry_run,
     };
+
     let done = client
         .call(async |channel| {
             VolumeServiceClient::new(channel).failover_volumes(request.clone()).await
         })
         .await?;
+
     for volume in done.items {
         let name = volume.name();
         let node = &volume.node;
         out.line(format_args!("volume/{name} failed over to {node}{}", dry_suffix(dry_run)))?;
     }
+
     Ok(())
 }
 
@@ -245,6 +251,7 @@ pub(super) async fn move_to(
         .call(async |channel| VolumeServiceClient::new(channel).move_volume(request.clone()).await)
         .await?;
     let what = format!("waiting for volume/{name} to move to {node}");
+
     with_timeout(client, &what, out, async |_| {
         while volume.node != node {
             ensure!(
@@ -252,18 +259,22 @@ pub(super) async fn move_to(
                 "volume/{name} remains on {}: it is in use by a task, or the move was canceled",
                 volume.node
             );
+
             ensure!(
                 volume.replication_error.is_empty(),
                 "failed to move volume/{name} (the cluster will keep retrying): {}",
                 volume.replication_error
             );
+
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
             let found = client.find::<Volume>(name).await?;
             volume = found.with_context(|| format!("volume/{name} was deleted or renamed"))?;
         }
+
         Ok(())
     })
     .await?;
+
     Ok(out.line(format_args!("volume/{name} moved to {node}"))?)
 }
 

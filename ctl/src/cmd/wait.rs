@@ -64,11 +64,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
             Condition::Exit | Condition::Ready => tasks.push(client.get(&name).await?),
         }
     }
+
     let judge = |first: &Task, now: Option<&Task>| match args.condition {
         Condition::Exit => Ok(exit_code(first, now)?.map(Some)),
         Condition::Ready => Ok(is_ready(first, now)?.then_some(None)),
         Condition::Delete => Ok(now.is_none().then_some(None)),
     };
+
     let codes = with_timeout(client, "waiting for the condition", out, async |out| {
         wait_for_tasks(client, &tasks, judge, out).await
     })
@@ -83,6 +85,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
             out.json(&json!({ "items": items.collect::<Vec<_>>() }))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -92,6 +95,7 @@ fn exit_code(first: &Task, now: Option<&Task>) -> Result<Option<i32>> {
     let Some(now) = now else {
         bail!("task {} was deleted before its node reported an exit code", first.name())
     };
+
     let has_ended =
         matches!(now.phase(), TaskPhase::Exited | TaskPhase::BackOff | TaskPhase::Stopped);
     match now.last_exit {
@@ -122,22 +126,26 @@ pub(super) async fn wait_for_tasks<T>(
     if tasks.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut known =
         WatchCache::<Task>::open(client, Selection::any_of("name", tasks.iter().map(Task::name)))
             .await?;
     let mut waiting = Spinner::new(out);
     let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
+
     loop {
         for (first, result) in tasks.iter().zip(&mut results).filter(|(_, result)| result.is_none())
         {
             *result = judge(first, known.objects.get(first.name()))?;
         }
+
         let Some(open) = results.iter().position(Option::is_none) else {
             return Ok(results.into_iter().flatten().collect());
         };
         if let Some(task) = known.objects.get(tasks[open].name()) {
             waiting.set_message(out, status_message(task));
         }
+
         known.changed().await?;
     }
 }
@@ -160,6 +168,7 @@ mod tests {
             ..Default::default()
         };
         let first = task(Running, Some(1));
+
         for (phase, at_ms, code) in [
             (Running, Some(1), None),
             (Running, None, None),
@@ -172,6 +181,7 @@ mod tests {
                 "{phase:?} {at_ms:?}"
             );
         }
+
         assert!(exit_code(&first, None).is_err());
     }
 }

@@ -66,6 +66,7 @@ pub(crate) async fn run(
     let explained = client
         .call(async |channel| BalancerServiceClient::new(channel).explain(request.clone()).await)
         .await?;
+
     match args.output {
         ReportFormat::Table => {
             let lines: Vec<_> =
@@ -74,5 +75,6 @@ pub(crate) async fn run(
         }
         ReportFormat::Json => out.json(&Json::of(&explained))?,
     }
+
     Ok(ExitCode::SUCCESS)
 }

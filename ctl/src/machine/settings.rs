@@ -72,17 +72,21 @@ impl Settings {
             "this machine is node {}; to rename it, remove it and add it again",
             old_name.unwrap_or_default()
         );
+
         let mut table = old.cloned().unwrap_or_default();
         table.insert("name".into(), name.as_str().into());
         table.insert("schedulers".into(), schedulers.to_vec().into());
         table.entry("cgroup").or_insert(CGROUP.into());
+
         if old.is_none() || self.address.is_some() {
             table.insert("underlay_ip".into(), address.to_string().into());
             listen_on(&mut table, address, AGENT_PORT);
         }
+
         for one in self.node_setting.iter() {
             merge(&mut table, &one.table);
         }
+
         Ok(table)
     }
 
@@ -156,6 +160,7 @@ mod tests {
         let node_setting =
             ["capacity.memory=4Gi", "first_id=65536"].map(|text| text.parse().unwrap()).into();
         let settings = Settings { node_setting, ..Settings::default() };
+
         let name = "a".parse().unwrap();
         let other = Ipv4Addr::new(10, 0, 0, 2);
         let new = settings.node(Some(&old), (&name, other), &[]).unwrap();
@@ -168,6 +173,7 @@ mod tests {
             moved.node(Some(&old), (&name, other), &[]).unwrap()["listen"],
             "10.0.0.2:7".into()
         );
+
         assert!(moved.node(Some(&old), (&"b".parse().unwrap(), other), &[]).is_err());
     }
 

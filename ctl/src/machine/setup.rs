@@ -63,21 +63,25 @@ impl<'a> Setup<'a> {
             (None, Some(name)) => name.parse()?,
             (None, None) => host_name()?,
         };
+
         let configured = machine
             .node
             .iter()
             .chain(&machine.scheduler)
             .find_map(|config| ipv4(advertised(config)?));
+
         let address = match settings.address.or(configured) {
             Some(address) => address,
             None => source_address(scheduler.unwrap_or(OUTSIDE))?,
         };
+
         TcpListener::bind((address, 0)).with_context(|| {
             format!(
                 "this machine has no address {address}; use --address, or `clusterctl leave` if \
                  it is a clone"
             )
         })?;
+
         let dir = Path::new(AGENT_CONFIG).with_file_name("");
         // The scheduler's user must be able to read its configuration, whatever the umask.
         let lock = fs::create_dir_all(&dir)
@@ -116,6 +120,7 @@ impl<'a> Setup<'a> {
         let mut joined = self.call(token, &key, None).await;
         let is_revoked =
             joined.as_ref().is_err_and(|error| has_reason(error, Reason::NodeNotApproved));
+
         if is_revoked {
             // The agent must not save its old key again.
             self.systemctl("stop", &AGENT).await?;
@@ -124,6 +129,7 @@ impl<'a> Setup<'a> {
             key = PrivateKey::ensure(&files.key)?;
             joined = self.call(token, &key, None).await;
         }
+
         let JoinResponse { schedulers, credentials, labels, scheduler, encrypted, common_settings } =
             joined?;
         let renewal = credentials.context("the cluster sent no certificate")?;
@@ -142,6 +148,7 @@ impl<'a> Setup<'a> {
         if encrypted {
             config.entry("encryption").or_insert("wireguard".into());
         }
+
         check_encryption(&config)
             .await
             .context("this cluster encrypts its overlay; boot another kernel, and join again")?;
@@ -163,6 +170,7 @@ impl<'a> Setup<'a> {
         if scheduler_address.is_some() {
             self.call(token, &key, scheduler_address).await?;
         }
+
         Ok(is_starting.then_some(renewal.time_ms))
     }
 
@@ -187,6 +195,7 @@ impl<'a> Setup<'a> {
         let config =
             self.settings.scheduler(old.cloned().or(base).unwrap_or_default(), self.address);
         self.check(&SCHEDULER, old, &config).await?;
+
         let data_dir = self.machine.data_dir(super::Role::Scheduler);
         ensure!(
             old.is_some()
@@ -194,12 +203,14 @@ impl<'a> Setup<'a> {
             "{data_dir} has a scheduler's data, but {SCHEDULER_CONFIG} is missing; restore that \
              file, or delete the data with `clusterctl leave --only scheduler --yes`"
         );
+
         let file =
             Path::new(config.get("key_file").and_then(|path| path.as_str()).unwrap_or(CLUSTER_KEY));
         let is_needed = |key: &ClusterKey| {
             old.is_none()
                 || ClusterKey::load(file).ok().is_none_or(|own| own.number() < key.number())
         };
+
         if let Some(key) = key.filter(is_needed) {
             self.systemctl("stop", &SCHEDULER).await?;
             key.save(file)?;
@@ -207,12 +218,14 @@ impl<'a> Setup<'a> {
             let dir = fs::metadata(file.with_file_name(""))?;
             std::os::unix::fs::chown(file, Some(dir.uid()), Some(dir.gid()))?;
         }
+
         self.start(&SCHEDULER, old, &config).await?;
         let address = advertised(&config).context("the scheduler has no address")?;
         self.wait(&SCHEDULER, "start", || {
             std::net::TcpStream::connect_timeout(&address, POLL_INTERVAL).is_ok()
         })
         .await?;
+
         Ok(address)
     }
 
@@ -222,10 +235,12 @@ impl<'a> Setup<'a> {
             (&self.name, self.address),
             schedulers,
         )?;
+
         // The other nodes inherit this.
         if self.is_first {
             encrypt_if_public(&mut config);
         }
+
         Ok(config)
     }
 
@@ -241,6 +256,7 @@ impl<'a> Setup<'a> {
             request: key.request()?,
             scheduler_address: scheduler.map(|address| address.to_string()).unwrap_or_default(),
         };
+
         let client = Client::with_servers(token.schedulers(), &token.credentials()?)?;
         match client
             .call(async |channel| JoinServiceClient::new(channel).join(request.clone()).await)
@@ -267,6 +283,7 @@ impl<'a> Setup<'a> {
             TcpListener::bind(address)
                 .with_context(|| format!("{} can't listen on {address}", service.name))?;
         }
+
         let script = format!("{} --check --config settings", service.name);
         let checked =
             self.machine.shell.run_with_files(&script, [("settings", new.to_string())]).await;
@@ -282,11 +299,13 @@ impl<'a> Setup<'a> {
         };
         let is_current = old.map(essence) == Some(essence(new))
             && self.systemctl("is-active", service).await.is_ok();
+
         if !is_current {
             write(service.config.as_ref(), &new.to_string())?;
             self.systemctl("enable", service).await?;
             self.systemctl("restart", service).await?;
         }
+
         Ok(!is_current)
     }
 

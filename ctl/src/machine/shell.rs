@@ -54,6 +54,7 @@ impl Shell {
             );
             return Ok(Shell::Local);
         };
+
         let command =
             flags.ssh.clone().or_else(|| variable("DRAY_SSH")).unwrap_or_else(|| "ssh".into());
         let Some(command) = shlex::split(&command).filter(|words| !words.is_empty()) else {
@@ -71,6 +72,7 @@ impl Shell {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
+
         let program = command.as_std().get_program().display().to_string();
         let mut child = command.spawn().with_context(|| format!("failed to run {program}"))?;
         let mut stdin = child.stdin.take().context("the script has no input")?;
@@ -82,6 +84,7 @@ impl Shell {
         if status.success() {
             return Ok(output);
         }
+
         // What `clusterctl` prints before its error is progress.
         let lines: Vec<&str> =
             errors.rsplit_once("\nerror: ").map_or(&*errors, |(_, last)| last).lines().collect();
@@ -110,6 +113,7 @@ impl Shell {
             header.set_mode(0o755);
             archive.append_data(&mut header, name.as_ref(), bytes.as_ref())?;
         }
+
         // apt reads packages as another user.
         let enter = "dir=$(mktemp -d /var/tmp/dray.XXXXXX); trap 'rm -rf \"$dir\"' EXIT; trap 'exit 1' HUP INT PIPE TERM
             cd \"$dir\"; tar -xmo; chmod 755 .";
@@ -122,11 +126,13 @@ impl Shell {
             command.args(["-c", script, "sh", ""]);
             return Ok(command);
         };
+
         let mut command = Command::from(ssh);
         command.arg(format!(
             "$([ \"$(id -u)\" = 0 ] || echo sudo -n) sh -c {} sh \"$SSH_CONNECTION\"",
             quote(script)?
         ));
+
         Ok(command)
     }
 

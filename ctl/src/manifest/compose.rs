@@ -41,6 +41,7 @@ impl Manifests {
             );
             return if *args == ComposeArgs::default() { Vec::new() } else { vec![unused] };
         }
+
         let files: Vec<_> = files.into_iter().map(|file| (file.name.into(), file.text)).collect();
         match dray_compose::convert(&files, &args.options(namespace)) {
             Ok(project) if namespace.is_some_and(|namespace| namespace != project.name) => {
@@ -65,10 +66,12 @@ impl Manifests {
             );
             return vec![ManifestProblem::in_compose(project.namespace.origin(""), &problem)];
         }
+
         self.project_namespace = self.all.pop();
         let manifests = project.secrets.iter().chain(project.public_manifests());
         let problems = manifests.flat_map(|manifest| self.add_generated(manifest)).collect();
         self.project = Some(project);
+
         problems
     }
 

@@ -39,6 +39,7 @@ impl ManifestProblem {
             0 => position.file.name.clone(),
             line => format!("{}:{line}:{}", position.file.name, position.column),
         };
+
         ManifestProblem {
             at,
             field: position.field.clone(),
@@ -57,6 +58,7 @@ impl ManifestProblem {
         if let Some(manifest) = &source.compose_origin {
             return ManifestProblem::in_compose(manifest.origin(field), problem);
         }
+
         ManifestProblem {
             at: format!("{}:{}:{}", source.name, position.line, position.column),
             field: field.into(),
@@ -91,9 +93,11 @@ impl fmt::Display for ManifestProblems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// Maximum number of manifest errors to print.
         const SHOWN: usize = 20;
+
         for (i, problem) in self.0.iter().take(SHOWN).enumerate() {
             write!(f, "{}{problem}", if i > 0 { "\n" } else { "" })?;
         }
+
         match self.0.len() {
             0..=1 => Ok(()),
             count @ 2..=SHOWN => write!(f, "\n{count} problems; nothing was changed"),
@@ -107,6 +111,7 @@ impl fmt::Display for ManifestProblems {
 /// Renders a source line with carets under the problem's column. Long lines are cropped.
 fn snippet(line: &str, position: Position) -> String {
     const WIDTH: usize = 100;
+
     let first = position.column.saturating_sub(WIDTH / 2).max(1);
     let shown: String = line.chars().skip(first - 1).take(WIDTH).collect();
     let shown = sanitize(&shown.replace('\t', " "));

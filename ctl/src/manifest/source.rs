@@ -23,6 +23,7 @@ pub(super) fn read(files: &[String]) -> (Vec<ManifestFile>, Vec<ManifestProblem>
             Err(problem) => results.push(Err(problem)),
         }
     }
+
     let problems = results.iter().filter_map(|result| result.as_ref().err().cloned()).collect();
     (results.into_iter().flatten().collect(), problems)
 }
@@ -38,11 +39,13 @@ fn paths(name: &str) -> Result<Vec<PathBuf>, ManifestProblem> {
     if name == STDIN || !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
+
     // Other YAML files next to a Compose file are application config, not manifests.
     let compose_files = dray_compose::files_in(path);
     if !compose_files.is_empty() {
         return Ok(compose_files);
     }
+
     let entries = std::fs::read_dir(path).map_err(|cause| {
         ManifestProblem::in_file(name, &format!("failed to list directory: {cause}"))
     })?;
@@ -53,12 +56,14 @@ fn paths(name: &str) -> Result<Vec<PathBuf>, ManifestProblem> {
     let mut found: Vec<PathBuf> =
         entries.flatten().map(|entry| entry.path()).filter(manifest).collect();
     found.sort();
+
     if found.is_empty() {
         return Err(ManifestProblem::in_file(
             name,
             "directory contains no *.yaml, *.yml or *.json files",
         ));
     }
+
     Ok(found)
 }
 
@@ -79,11 +84,13 @@ fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
     from.take(TEXT_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to read: {cause}")))?;
+
     if bytes.len() > TEXT_BYTES_MAX {
         let problem =
             format!("file exceeds the manifest size limit of {} MiB", TEXT_BYTES_MAX >> 20);
         return Err(ManifestProblem::in_file(name, &problem));
     }
+
     let text = String::from_utf8(bytes).map_err(|error| {
         let line = error.as_bytes()[..error.utf8_error().valid_up_to()]
             .iter()
@@ -92,6 +99,7 @@ fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
             + 1;
         ManifestProblem::in_file(&format!("{name}:{line}"), "invalid UTF-8")
     })?;
+
     // Some editors start a file with a byte order mark.
     Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
 }

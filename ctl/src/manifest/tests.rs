@@ -31,6 +31,7 @@ fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<Manifest
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, text).unwrap();
     }
+
     let arguments: Vec<String> =
         arguments.iter().map(|name| dir.path().join(name).display().to_string()).collect();
     let shown = |problems: ManifestProblems| {
@@ -73,6 +74,7 @@ fn multi_document_file_keeps_order_and_line_numbers() {
     let text = format!("# head\n{GOOD}---\n---\n# only a comment\n---\n{second}...\n");
     let documents = load_text(&text).unwrap();
     assert_eq!(names(&documents), ["redis", "web"]);
+
     let problem = load_text(&text.replace("name: web", "name: We_b")).err().unwrap();
     assert!(problem.starts_with("a.yaml:22:3: metadata.name: invalid name \"We_b\""), "{problem}");
     let problem =
@@ -108,6 +110,7 @@ fn directory_is_read_alphabetically() {
     let j = named("j");
     let json =
         serde_json::to_string(&Json::of(load_text(&j).unwrap()[0].workload().unwrap())).unwrap();
+
     let files = [
         ("2.yml", b.as_str()),
         ("1.yaml", a.as_str()),
@@ -126,9 +129,11 @@ fn reports_empty_and_unreadable_files() {
     assert!(load_text("# nothing\n---\n---\n").err().unwrap().contains("no manifests found"));
     let problem = load_files(&[], &["none.yaml"]).err().unwrap();
     assert!(problem.starts_with("none.yaml: failed to open file: No such file"), "{problem}");
+
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.yaml");
     std::fs::write(&path, [b'a', b'\n', b'b', 0xff]).unwrap();
+
     let problem = load(&[path.display().to_string()], &Default::default(), &Default::default())
         .err()
         .unwrap()
@@ -141,6 +146,7 @@ fn rejects_oversized_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.yaml");
     std::fs::File::create(&path).unwrap().set_len(100 << 30).unwrap();
+
     let problem = load(&[path.display().to_string()], &Default::default(), &Default::default())
         .err()
         .unwrap()
@@ -169,10 +175,12 @@ fn own_namespace_overrides_the_context_but_must_agree_with_the_flag() {
     let own = GOOD.replace("name: redis\n", "name: redis\n  namespace: blog\n");
     let namespace = "apiVersion: dray/v1\nkind: Namespace\nmetadata: {name: blog}\n";
     std::fs::write(&path, [own.as_str(), GOOD, namespace].join("---\n")).unwrap();
+
     let load_in =
         |connection| load(&[path.display().to_string()], &Default::default(), &connection);
     let context = Connection { default_namespace: Some("shop".into()), ..Default::default() };
     assert_eq!(names(&load_in(context).unwrap().all), ["blog", "redis.blog", "redis.shop"]);
+
     let flag = Connection { namespace: Some("shop".into()), ..Default::default() };
     let problem = load_in(flag).err().unwrap().to_string();
     assert!(problem.contains("a.yaml:5:") && problem.contains("metadata.namespace"), "{problem}");

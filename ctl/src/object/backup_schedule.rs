@@ -38,6 +38,7 @@ impl ApiObject for wire::BackupSchedule {
             if_known(oldest_ms, |ms| age(ms, now_ms)),
             age(self.created_ms(), now_ms),
         ];
+
         (narrow, vec![spec.repository, spec.selector])
     }
 
@@ -64,6 +65,7 @@ impl ApiObject for wire::BackupSchedule {
             ("Keep within", if_known(spec.keep_within.ms(), manifest_duration)),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
+
         let row = |one: &wire::TaskBackup| {
             let taken = timestamp_with_age(one.last_success_at.ms(), now_ms);
             vec![one.task.clone(), taken, if_known(one.size_bytes, bytes), one.error.clone()]

@@ -39,6 +39,7 @@ impl ApiObject for wire::Checkpoint {
             enum_name::of(self.reason()),
             age(self.created_ms(), now_ms),
         ];
+
         let digest = file.digest.strip_prefix("sha256:").unwrap_or(&file.digest);
         let more = vec![
             subject.base,
@@ -81,9 +82,11 @@ impl ApiObject for wire::Checkpoint {
             ("Statistics", checkpoint_stats(self)),
         ]);
         text.push_str(&failure_log(&self.failure));
+
         if let Some(spec) = subject.spec {
             text.push_str(&section("Spec", &message_yaml(&spec)?));
         }
+
         Ok(text)
     }
 

@@ -31,6 +31,7 @@ impl ApiObject for wire::Event {
         } else {
             String::new()
         };
+
         let first_seen = if self.count > 1 { rfc3339(self.created_ms()) } else { String::new() };
         let narrow = vec![
             age(self.at.ms(), now_ms) + &repeated,

@@ -32,6 +32,7 @@ impl ApiObject for wire::Image {
             name if name == normalized(name) => " (former)",
             _without_tag => " (by digest)",
         };
+
         let narrow = vec![
             format!("{}{former}", name(self.name())),
             digest.chars().take(12).collect(),

@@ -40,6 +40,7 @@ impl ApiObject for wire::Ingress {
             self.issuer.clone(),
             expiry(self),
         ];
+
         (narrow, vec![self.owner.clone(), self.remark(now_ms)])
     }
 

@@ -30,6 +30,7 @@ impl ApiObject for wire::IpPool {
         let status = self.status.clone().unwrap_or_default();
         let used = format!("{}/{}", status.tasks.len(), status.size);
         let age = age(self.created_ms(), now_ms);
+
         let narrow = vec![
             self.name().into(),
             spec.network,
@@ -53,6 +54,7 @@ impl ApiObject for wire::IpPool {
             ("Used", format!("{} of {}", status.tasks.len(), status.size)),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
+
         let rows: Vec<_> =
             status.tasks.into_iter().map(|(address, task)| vec![address, task]).collect();
         Ok(if rows.is_empty() {

@@ -62,6 +62,7 @@ impl ApiObject for wire::Migration {
             elapsed(self, now_ms),
             age(self.history.first().map_or(0, |time| time.at.ms()), now_ms),
         ];
+
         let more = vec![
             enum_name::of(self.params.unwrap_or_default().dirty_tracking()),
             per_second(progress.dirty_bytes_per_second),
@@ -72,6 +73,7 @@ impl ApiObject for wire::Migration {
             self.reason.clone(),
             reason(&self.failure).to_owned(),
         ];
+
         (narrow, more)
     }
 
@@ -103,6 +105,7 @@ impl ApiObject for wire::Migration {
             ("Statistics", migration_stats(self)),
         ]);
         text.push_str(&section("Phases", &phases(self)));
+
         for (heading, rows) in
             [("Rounds", rounds(self)), ("Sent", totals(self)), ("Steps", steps(self))]
         {
@@ -110,6 +113,7 @@ impl ApiObject for wire::Migration {
                 text.push_str(&section(heading, &rows));
             }
         }
+
         Ok(text + &failure_log(&self.failure))
     }
 
@@ -168,9 +172,11 @@ fn totals(migration: &wire::Migration) -> String {
         ("checkpoint", sent.checkpoint),
         ("total", migration.bytes),
     ];
+
     if migration.bytes == 0 {
         return String::new();
     }
+
     plain(
         &["KIND", "BYTES"],
         kinds.map(|(kind, amount)| vec![kind.to_owned(), bytes(amount)]).to_vec(),

@@ -57,6 +57,7 @@ impl ApiObject for wire::Namespace {
             ("Artifacts", artifacts),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
+
         Ok(summary
             + &section(
                 "Spec",

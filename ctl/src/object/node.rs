@@ -46,6 +46,7 @@ impl ApiObject for wire::Node {
                 format!("{}%", of(&part).saturating_mul(100) / of(&capacity).max(1))
             })
         };
+
         let narrow = vec![
             self.name().into(),
             status(self),
@@ -56,6 +57,7 @@ impl ApiObject for wire::Node {
             share(reserved.memory_bytes, capacity.memory_bytes, bytes),
             age(self.created_ms(), now_ms),
         ];
+
         let more = vec![
             self.underlay_ip.clone(),
             about.kernel,
@@ -86,6 +88,7 @@ impl ApiObject for wire::Node {
             ("Cgroups", about.cgroup),
             ("Agent", about.agent_version),
         ]);
+
         let row = |name: &str,
                    measured: Option<u64>,
                    reserved: u64,
@@ -100,6 +103,7 @@ impl ApiObject for wire::Node {
                 text(free),
             ]
         };
+
         let number = |n: u64| n.to_string();
         let mut rows = vec![
             row(
@@ -119,6 +123,7 @@ impl ApiObject for wire::Node {
             row("pids", None, reserved.pids, capacity.pids, number),
             row("disk", None, reserved.disk_bytes, capacity.disk_bytes, bytes),
         ];
+
         let reserved = |name: &str| self.counted_reserved.get(name).copied().unwrap_or(0);
         rows.extend(
             about
@@ -126,15 +131,18 @@ impl ApiObject for wire::Node {
                 .iter()
                 .map(|(name, offered)| row(name, None, reserved(name), *offered, number)),
         );
+
         text.push_str(&section(
             "Resources",
             &plain(&["", "USED", "RESERVED", "CAPACITY", "FREE"], rows),
         ));
+
         let failing: Vec<_> =
             failing_probes(self).map(|one| vec![one.r#type.clone(), one.message.clone()]).collect();
         if !failing.is_empty() {
             text.push_str(&section("Failing probes", &plain(&["PROBE", "MESSAGE"], failing)));
         }
+
         Ok(text)
     }
 }
@@ -155,6 +163,7 @@ fn status(node: &wire::Node) -> String {
     if node.off {
         status.push_str(",Off");
     }
+
     if node.deleting {
         status.push_str(",Deleting");
     } else if node.draining {
@@ -162,12 +171,14 @@ fn status(node: &wire::Node) -> String {
     } else if node.cordoned {
         status.push_str(",Cordoned");
     }
+
     if !node.taints.is_empty() {
         status.push_str(",Tainted");
     }
     if node.disk_pressure {
         status.push_str(",DiskPressure");
     }
+
     status
 }
 

@@ -80,6 +80,7 @@ impl ObjectSelection {
         let Some((kind, _)) = first.split_once('/') else {
             return Ok(ObjectSelection::in_namespace(first.parse()?, rest, namespace));
         };
+
         let kind: ObjectKind = kind.parse()?;
         let names = args.iter().map(|word| match word.split_once('/') {
             Some((other, name)) if other.parse::<ObjectKind>()? == kind && !name.is_empty() => {
@@ -90,6 +91,7 @@ impl ObjectSelection {
                 kind.singular()
             ))),
         });
+
         Ok(ObjectSelection { kind, names: names.collect::<Result<_, _>>()? })
     }
 
@@ -107,6 +109,7 @@ impl ObjectSelection {
                 args.len() > 1 || parsed.info().names[..2].contains(&word.as_str())
             })
         };
+
         // `service web` is two workloads only if it is written as `workload service web`.
         let is_foreign_kind = |word| args.len() > 1 && lookup(&KUBERNETES_HINTS, word).is_some();
         let has_kind = args
@@ -180,6 +183,7 @@ mod tests {
         ] {
             assert_eq!(parse_line(line), Ok((kind, names.into())), "{line}");
         }
+
         for (line, problem) in [
             ("", "a resource type is required"),
             ("svc", "every workload has a service IP"),
@@ -211,6 +215,7 @@ mod tests {
                     .unwrap();
             assert_eq!((target.kind, target.names.join(",").as_str()), (kind, names), "{line}");
         }
+
         for word in ["workload", "secret", "nodes"] {
             assert!(
                 ObjectSelection::parse_with_default_kind(
@@ -258,6 +263,7 @@ mod tests {
                 .map(|found| found.names.len())
                 .ok()
         };
+
         assert_eq!(
             ["service web", "service", "workload service web"].map(parse),
             [None, Some(1), Some(2)]

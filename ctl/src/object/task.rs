@@ -45,6 +45,7 @@ impl ApiObject for wire::Task {
             migratable(self).into(),
             age(self.created_ms(), now_ms),
         ];
+
         let more = vec![
             self.revision.to_string(),
             self.epoch.to_string(),
@@ -107,6 +108,7 @@ impl ApiObject for wire::Task {
             ("Suspended by", self.suspended.clone()),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
+
         Ok(summary + &containers(self, now_ms))
     }
 
@@ -164,11 +166,13 @@ fn containers(task: &wire::Task, now_ms: u64) -> String {
     if task.containers.is_empty() {
         return String::new();
     }
+
     let row = |container: &wire::ContainerStatus| {
         let init = if container.init { " (init)" } else { "" };
         let unready =
             if container.running && !container.ready && !container.init { ",unready" } else { "" };
         let exit = container.last_exit.map_or("-".into(), |exit| exit_text(&exit, now_ms));
+
         vec![
             container.name.clone() + init,
             title(container_state(container)) + unready,
@@ -176,6 +180,7 @@ fn containers(task: &wire::Task, now_ms: u64) -> String {
             exit,
         ]
     };
+
     section(
         "Containers",
         &plain(
@@ -207,24 +212,29 @@ pub(crate) fn status(task: &wire::Task) -> String {
             (false, false) => {}
         }
     }
+
     if let Some(init) = task.containers.iter().find(|container| container.init && container.running)
     {
         status.push_str(&format!(",init({})", init.name));
     }
+
     if let Some(wire::ImageProgress { done_bytes, total_bytes }) = task.pulling {
         status.push_str(",pulling");
         if let Some(percent) = done_bytes.saturating_mul(100).checked_div(total_bytes) {
             status.push_str(&format!("({percent}% of {})", bytes(total_bytes)));
         }
     }
+
     if !task.migration.is_empty() {
         status.push_str(&format!(",migrating({})", task.migration));
     }
+
     if !task.suspended.is_empty() {
         status.push_str(&format!(",suspended({})", task.suspended));
     } else if !task.restore.is_empty() {
         status.push_str(&format!(",restoring({})", task.restore));
     }
+
     let ended = matches!(
         task.phase(),
         TaskPhase::Exited | TaskPhase::BackOff | TaskPhase::Failed | TaskPhase::Stopped
@@ -238,6 +248,7 @@ pub(crate) fn status(task: &wire::Task) -> String {
         Some(exit) if ended => status.push_str(&format!("({})", exit.code)),
         Some(_) | None => {}
     }
+
     status
 }
 

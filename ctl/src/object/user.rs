@@ -51,6 +51,7 @@ impl ApiObject for wire::User {
         } else {
             section("Tokens", &plain(TOKEN_COLUMNS, rows))
         };
+
         Ok(fields(&[
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),

@@ -38,6 +38,7 @@ impl ApiObject for wire::Volume {
             replica_summary(self, now_ms),
             age(self.created_ms(), now_ms),
         ];
+
         (narrow, vec![self.directory.clone()])
     }
 
@@ -49,6 +50,7 @@ impl ApiObject for wire::Volume {
         let space = self.usage.map(|usage| used(usage.used_bytes, usage.free_bytes, bytes));
         let inodes =
             self.usage.map(|usage| used(usage.used_inodes, usage.free_inodes, |n| n.to_string()));
+
         Ok(fields(&[
             ("Name", self.name().into()),
             ("Size", size(self)),
@@ -113,12 +115,14 @@ fn replica_summary(volume: &wire::Volume, now_ms: u64) -> String {
         (node, _) if replica.in_sync => format!("{node}, in sync"),
         (node, ms) => format!("{node}, {} old", age(ms, now_ms)),
     });
+
     let retired =
         volume.retired_replica.as_ref().map(|replica| match (&replica.node, replica.at.ms()) {
             (node, 0) => format!("{node}, missing"),
             (node, ms) => format!("{node}, {} old", age(ms, now_ms)),
         });
     let replicas = current.into_iter().chain(retired).collect::<Vec<_>>().join("; ");
+
     match (volume.replication_error.is_empty(), replicas.is_empty()) {
         (true, _) => replicas,
         (false, true) => "none (failing)".into(),

@@ -36,11 +36,13 @@ impl ApiObject for wire::Workload {
         let containers = spec.template.iter().flat_map(|template| &template.containers);
         let kind = enum_name::of(spec.r#type());
         let is_suspended = spec.cron.as_ref().is_some_and(|cron| cron.suspended);
+
         let doing = match () {
             () if status.deleting => Some("deleting"),
             () if is_suspended => Some("suspended"),
             () => status.runs.last().map(run_state),
         };
+
         let narrow = vec![
             self.name().into(),
             doing.map_or_else(|| kind.clone(), |doing| format!("{kind},{doing}")),
@@ -53,6 +55,7 @@ impl ApiObject for wire::Workload {
             status.revision.to_string(),
             age(self.created_ms(), now_ms),
         ];
+
         let cpu = requested(&spec, |asked| &asked.cpu, |CpuMillis(millis)| millis)
             .map(cpu)
             .unwrap_or_default();
@@ -60,6 +63,7 @@ impl ApiObject for wire::Workload {
             .map(bytes)
             .unwrap_or_default();
         let address = status.service_ip.clone();
+
         let ports = ports(&spec);
         let images =
             containers.map(|container| container.image.as_str()).collect::<Vec<_>>().join(",");
@@ -88,6 +92,7 @@ impl ApiObject for wire::Workload {
         if let Some(spec) = &self.spec {
             text.push_str(&section("Spec", &message_yaml(spec)?));
         }
+
         Ok(text)
     }
 
@@ -143,6 +148,7 @@ pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
             run.failure.as_ref().map(|failure| failure.reason.clone()).unwrap_or_default(),
         ]
     };
+
     let runs = &status(workload).runs;
     let mut text =
         plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], runs.iter().map(row).collect());
@@ -151,11 +157,13 @@ pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
         else {
             continue;
         };
+
         text.push_str(&format!("\nrun {}: last log lines of task/{}:\n", run.number, failure.task));
         for line in failure.last_logs.lines() {
             text.push_str(&format!("  | {line}\n"));
         }
     }
+
     text
 }
 
@@ -209,6 +217,7 @@ fn requested<T: FromStr>(
         let resources = container.resources.as_ref()?;
         resources.requests.iter().chain(&resources.limits).find_map(|all| of(all).parse().ok())
     };
+
     spec.template
         .as_ref()?
         .containers

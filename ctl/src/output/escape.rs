@@ -24,6 +24,7 @@ pub(super) fn log_text(bytes: &[u8]) -> String {
     let mut parts = text.split('\x1b');
     let mut shown = printable(parts.next().unwrap_or_default(), "\t");
     let mut reset = "";
+
     for part in parts {
         if is_color(part) {
             shown.push('\x1b');
@@ -33,6 +34,7 @@ pub(super) fn log_text(bytes: &[u8]) -> String {
         }
         shown.push_str(&printable(part, "\t"));
     }
+
     shown + reset + end
 }
 

@@ -31,6 +31,7 @@ impl Template {
                 path.query(value).into_iter().map(|item| body.render(item)).collect()
             }
         };
+
         self.0.iter().map(render).collect()
     }
 }
@@ -64,6 +65,7 @@ fn parse(rest: &mut &str, in_range: bool) -> Result<Template, String> {
             },
         });
     }
+
     segments.push(Segment::Text((*rest).into()));
     if in_range { Err("`{range}` without `{end}`".into()) } else { Ok(Template(segments)) }
 }

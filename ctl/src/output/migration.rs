@@ -74,6 +74,7 @@ pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
     let left_s =
         progress.remaining_bytes.checked_div(progress.bandwidth_bytes_per_second).unwrap_or(0);
     let estimate = |us| format!("estimated freeze {}{}", micros(us), freeze_breakdown(progress));
+
     join_known([
         format!("round {}", progress.round),
         if_known(progress.compared_bytes, |amount| format!("{} compared", bytes(amount))),
@@ -97,6 +98,7 @@ fn freeze_breakdown(progress: &wire::TransferStatus) -> String {
         (progress.estimated_files.us(), "for files"),
     ];
     shares.sort_unstable_by_key(|(took_us, _)| std::cmp::Reverse(*took_us));
+
     let known = shares.iter().filter(|(took_us, _)| *took_us > 0);
     let known: Vec<_> =
         known.map(|(took_us, what)| format!("{} {what}", micros(*took_us))).collect();
@@ -150,6 +152,7 @@ pub(crate) fn rounds(migration: &wire::Migration) -> String {
         ]
     };
     let rows: Vec<_> = migration.rounds.iter().map(row).collect();
+
     if rows.is_empty() {
         String::new()
     } else {

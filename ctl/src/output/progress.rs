@@ -66,11 +66,13 @@ impl Spinner {
         if text == self.message {
             return;
         }
+
         out.awaited.clone_from(&text);
         match &self.bar {
             Some(LiveLine(bar)) => bar.set_message(text.clone()),
             None => out.note(&text),
         }
+
         self.message = text;
     }
 
@@ -185,15 +187,18 @@ impl MigrationDisplay {
         } else {
             String::new()
         };
+
         if self.is_multiple && self.lines.is_none() {
             if let Some(text) = current_activity(migration) {
                 out.awaited = format!("{about}{text}");
             }
             return;
         }
+
         if followed.spinner.is_none() {
             followed.spinner = self.lines.as_ref().map(Spinner::within);
         }
+
         for i in followed.phases_printed..migration.history.len() {
             let line = phase_line(migration, i);
             match &mut followed.spinner {
@@ -205,6 +210,7 @@ impl MigrationDisplay {
                 }
             }
         }
+
         followed.phases_printed = followed.phases_printed.max(migration.history.len());
         followed.show_activity(out, migration, &about);
     }

@@ -18,16 +18,19 @@ pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     if !heading.is_empty() {
         table.set_header(heading.to_vec());
     }
+
     table.add_rows(rows.iter().map(|row| row.iter().map(flat).collect::<Vec<_>>()));
     table.discover_columns();
     for column in table.column_iter_mut() {
         column.set_padding((0, 3));
     }
+
     let mut text = String::new();
     for line in table.lines() {
         text.push_str(line.trim_end());
         text.push('\n');
     }
+
     text
 }
 

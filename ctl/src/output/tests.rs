@@ -11,6 +11,7 @@ fn failure_dedups_causes_and_sets_exit_code() {
     let code = out.failure(&cause);
     assert_eq!(written.text(), "error: read a.tar: no such file\n");
     assert_eq!(format!("{code:?}"), format!("{:?}", ExitCode::from(1)));
+
     let usage = out.failure(&UsageError("which?".into()).into());
     assert_eq!(format!("{usage:?}"), format!("{:?}", ExitCode::from(2)));
     let pipe = io::Error::from(io::ErrorKind::BrokenPipe);

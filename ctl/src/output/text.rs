@@ -13,9 +13,11 @@ pub(crate) fn age(then_ms: u64, now_ms: u64) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 3_600;
     const DAY: u64 = 86_400;
+
     if then_ms == 0 {
         return "-".into();
     }
+
     // Saturate, so that clock skew doesn't produce a negative age.
     let seconds = now_ms.saturating_sub(then_ms) / 1000;
     match seconds {
@@ -52,9 +54,11 @@ pub(crate) fn count(n: impl Display, what: &str) -> String {
 pub(crate) fn bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] =
         [("Ti", 1 << 40), ("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)];
+
     let Some((name, unit)) = UNITS.into_iter().find(|(_, unit)| bytes >= *unit) else {
         return bytes.to_string();
     };
+
     let tenths = u128::from(bytes) * 10 / u128::from(unit);
     match (tenths / 10, tenths % 10) {
         (whole @ 0..10, rest @ 1..) => format!("{whole}.{rest}{name}"),
@@ -139,6 +143,7 @@ mod tests {
         ] {
             assert_eq!(age(1, seconds * 1000 + 1), text);
         }
+
         assert_eq!((age(5_000, 1_000), age(0, 1_000)), ("0s".into(), "-".into()));
     }
 

@@ -39,5 +39,6 @@ pub(crate) fn print(out: &mut Printer, diff: &str) -> std::io::Result<()> {
         let line = tint.map_or_else(|| line.to_owned(), |tint| out.styled(tint, line));
         out.line(line)?;
     }
+
     Ok(())
 }

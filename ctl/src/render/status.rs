@@ -225,6 +225,7 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
             (true, false) if scheduler.learner => "learner",
             (true, false) => "follower",
         };
+
         let if_reachable = |text: String| if scheduler.reachable { text } else { "-".to_owned() };
         vec![
             scheduler.id.to_string(),
@@ -236,6 +237,7 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
             if_reachable(scheduler.cluster_version.to_string()),
         ]
     });
+
     let mut text = plain(
         &["SCHEDULER", "ADDRESS", "ROLE", "TERM", "APPLIED", "VERSION", "CLUSTER VERSION"],
         rows.collect(),
@@ -244,6 +246,7 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
     if view.cluster_id.is_empty() {
         return text;
     }
+
     if !has_leader {
         let voters = || view.schedulers.iter().filter(|one| !one.learner);
         let heard = voters().filter(|one| one.member).count();
@@ -259,10 +262,12 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
             "if only their addresses have changed, run `clusterctl scheduler add` with each new one\n",
         );
     }
+
     let nodes = view.nodes.unwrap_or_default();
     let tasks = view.tasks.unwrap_or_default();
     let agents: Vec<String> =
         view.agents.iter().map(|(version, count)| format!("{version} ({count})")).collect();
+
     text.push_str(&format!(
         "\nnodes {} of {} ready, tasks {} of {} running\ncluster version {}, agents {}, CIDR {}, index {}\n",
         nodes.ready,
@@ -274,6 +279,7 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
         view.cluster_cidr,
         view.index
     ));
+
     text + &format!("cluster {}, generation {}\n", view.cluster_id, view.generation)
 }
 
@@ -287,10 +293,12 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
                 .into(),
         );
     }
+
     let non_members = view
         .schedulers
         .iter()
         .filter(|one| one.reachable && !one.member && !view.cluster_id.is_empty());
+
     warnings.extend(non_members.map(|one| {
         let has = match one.cluster_id {
             "" => "has lost its data".into(),
@@ -301,10 +309,12 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
             one.id, view.cluster_id
         )
     }));
+
     let failing = view.schedulers.iter().filter(|one| !one.backup_error.is_empty());
     warnings.extend(failing.map(|one| {
         format!("scheduler {} can't back up the cluster's state: {}", one.id, one.backup_error)
     }));
+
     warnings.extend(view.unapproved_nodes.iter().map(|(node, claims)| {
         let claims = printable(claims, "");
         format!(
@@ -312,15 +322,18 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
              `clusterctl node approve {node}`"
         )
     }));
+
     for node in view.unconnected_nodes {
         warnings.push(format!(
             "{node} has joined, but never connected; start its agent, or run `clusterctl node \
              revoke {node}`"
         ));
     }
+
     if !view.key_rotation.is_empty() {
         warnings.push(format!("the cluster key is being rotated: {}", view.key_rotation));
     }
+
     if let Some(hold) = &view.hold {
         let seen: Vec<String> =
             hold.iter().map(|(node, index)| format!("\n  {node} has seen entry {index}")).collect();
@@ -331,6 +344,7 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
             seen.concat()
         ));
     }
+
     let is_unreported =
         |(node, _): &(&&str, &&str)| view.hold.is_none_or(|hold| !hold.contains_key(**node));
     let refused: Vec<String> = view
@@ -339,10 +353,12 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
         .filter(is_unreported)
         .map(|(node, why)| format!("\n  {node}: {why}"))
         .collect();
+
     if !refused.is_empty() {
         let what = "these nodes are rejected by the schedulers; their containers, images and \
                     volumes are left untouched";
         warnings.push(format!("{what}; see docs/recovery.md{}", refused.concat()));
     }
+
     warnings
 }

@@ -23,6 +23,7 @@ fn check(name: &str, text: &str) {
     if std::env::var_os("DRAY_BLESS").is_some() {
         std::fs::write(&path, text).unwrap();
     }
+
     let expected = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         text == expected,
@@ -56,6 +57,7 @@ fn workload() -> wire::Workload {
     let template = wire::Template { containers: vec![container], ..Default::default() };
     let written =
         wire::WorkloadSpec { replicas: Some(3), template: Some(template), ..Default::default() };
+
     let status = wire::WorkloadStatus {
         revision: 2,
         running: 2,
@@ -66,6 +68,7 @@ fn workload() -> wire::Workload {
         service_ip: "10.89.0.2".into(),
         ..Default::default()
     };
+
     wire::Workload {
         metadata: metadata("redis", &[("app", "redis"), ("tier", "cache")]),
         spec: Some(spec::write(spec::read(written).unwrap())),
@@ -104,6 +107,7 @@ fn sample_tasks() -> Vec<Object> {
         message: "0 of 3 nodes fit: 2 lack memory, 1 is cordoned".into(),
         ..task()
     };
+
     let exit = wire::Exit {
         code: 137,
         signal: 9,
@@ -111,6 +115,7 @@ fn sample_tasks() -> Vec<Object> {
         node_oom: false,
         at: from_ms(NOW_MS - 5_000),
     };
+
     let killed = wire::Task {
         metadata: metadata("redis-2", &[("app", "redis")]),
         migration: String::new(),
@@ -120,6 +125,7 @@ fn sample_tasks() -> Vec<Object> {
         last_exit: Some(exit),
         ..task()
     };
+
     let unready = wire::Task {
         metadata: metadata("redis-3", &[("app", "redis")]),
         migration: String::new(),
@@ -223,6 +229,7 @@ fn migration() -> wire::Migration {
         Cleaned, Committed, Converged, Frozen, PreCopy, Prepared, Requested, Reserved, Restored,
         Resumed,
     };
+
     let times = [
         (Requested, 0),
         (Reserved, 4),
@@ -235,12 +242,14 @@ fn migration() -> wire::Migration {
         (Resumed, 2_009),
         (Cleaned, 3_250),
     ];
+
     let step = |side: wire::Side, name: &str, at_us, took_us| wire::MigrationStep {
         side: side.into(),
         name: name.into(),
         started_at: from_us(THEN_MS * 1_000 + at_us),
         duration: from_us(took_us),
     };
+
     wire::Migration {
         metadata: metadata("m-3", &[]),
         task: "redis-0".into(),
@@ -324,6 +333,7 @@ fn unusable_checkpoints() -> [wire::Checkpoint; 2] {
         holders: Vec::new(),
         ..checkpoint()
     };
+
     let lost = wire::Checkpoint {
         metadata: metadata("before", &[("app", "redis")]),
         holders: Vec::new(),
@@ -380,6 +390,7 @@ fn volumes() -> Vec<Object> {
         }),
         ..Default::default()
     };
+
     let left = wire::Volume {
         metadata: metadata("db-0/data.1", &[]),
         node: "node-1".into(),
@@ -390,6 +401,7 @@ fn volumes() -> Vec<Object> {
         usage: None,
         ..used.clone()
     };
+
     vec![Object::Volume(used), Object::Volume(left)]
 }
 
@@ -415,6 +427,7 @@ fn samples() -> Vec<(ObjectKind, Vec<Object>)> {
         freeze: None,
         ..migration()
     };
+
     vec![
         (ObjectKind::Workload, vec![Object::Workload(workload())]),
         (ObjectKind::Task, sample_tasks()),
@@ -466,6 +479,7 @@ fn tables_spell_names_for_their_scope() {
     let volume =
         wire::Volume { metadata: Some(metadata), task: "db-0.shop".into(), ..Default::default() };
     let volume = Object::Volume(volume);
+
     for (scope, start, used_by) in [
         (Scope::FULL_NAMES, &["db-0.shop/data"][..], "db-0.shop"),
         (Scope::One("shop"), &["db-0/data"], "db-0"),
@@ -494,6 +508,7 @@ fn namespace_shows_requests_and_quota() {
             ..Default::default()
         }),
     });
+
     assert_eq!(namespace.cells(NOW_MS).0[..5], ["shop", "Active", "3", "500m/2", "64Mi"]);
 }
 
@@ -505,6 +520,7 @@ fn json_and_yaml() {
             &shown(&objects[..1], Format::Data(Encoding::Json), true),
         );
     }
+
     let all: Vec<Object> = samples().into_iter().flat_map(|(_, objects)| objects).collect();
     check("list.yaml", &shown(&all, Format::Data(Encoding::Yaml), false));
 }
@@ -529,6 +545,7 @@ fn descriptions() {
         if kind != ObjectKind::Image {
             parts.push((ObjectKind::Event, vec![Object::Event(event())]));
         }
+
         let texts: Vec<String> =
             objects.iter().map(|object| describe(object, &parts, NOW_MS).unwrap()).collect();
         check(&format!("{}.describe.txt", kind.singular()), &texts.join("\n"));
@@ -556,6 +573,7 @@ fn task_status_shows_suspend_and_restore() {
         ..task()
     };
     assert_eq!(task_status(&stopped), "Stopped,suspended(before)");
+
     let going = wire::Task {
         phase: wire::TaskPhase::Preparing.into(),
         suspended: String::new(),

@@ -27,9 +27,11 @@ pub(crate) async fn save(
                 .with_context(|| format!("failed to write {}", path.display()))?;
             progress.add(&chunk.data);
         }
+
         ensure!(progress.bytes > 0, "the scheduler sent an empty file");
         Ok(progress.bytes)
     };
+
     unless_interrupted(to_file(path, receive)).await
 }
 
@@ -47,10 +49,12 @@ pub(crate) async fn to_file<T>(
     let (file, part) = part.with_context(writing)?.into_parts();
     let mut file = File::from_std(file);
     let written = write(&mut file).await?;
+
     // `sync_all` doesn't report the failure of a buffered write; `flush` does.
     file.flush().await.with_context(writing)?;
     file.sync_all().await.with_context(writing)?;
     part.persist(path).with_context(writing)?;
+
     Ok(written)
 }
 

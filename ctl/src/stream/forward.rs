@@ -28,6 +28,7 @@ impl Tunnel {
             let _open = responses.get_mut().message().await?;
             Ok(responses)
         };
+
         let first = ForwardRequest { message: Some(Message::Start(start)) };
         let (requests, responses) = open_streams(client, first, call).await?;
         Ok(Tunnel { requests, responses })
@@ -46,6 +47,7 @@ impl Tunnel {
                 }
             }
         };
+
         let downstream = async {
             while let Ok(Some(response)) = self.responses.message().await {
                 if to.write_all(&response.data).await.is_err() {

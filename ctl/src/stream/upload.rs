@@ -50,8 +50,10 @@ pub(crate) async fn send<T>(
         import(channel, Box::pin(chunks)).await
     };
     let imported = client.call_with(RetryPolicy::FailFast, None, attempt).await;
+
     if let Some(error) = read_error.get() {
         bail!("failed to read {}: {error}", path.display());
     }
+
     imported.with_context(|| format!("failed to import {}", path.display()))
 }

@@ -36,15 +36,18 @@ pub(crate) async fn wait_for_hosts(
             {
                 break ready;
             }
+
             waiting.set_message_quietly(out, format!("ingress/{host}: {}", ready.message));
             tokio::time::sleep(POLL_INTERVAL).await;
         };
+
         drop(waiting);
         ensure!(
             !ready.failed,
             "the ingress has refused the routes of {host}, and keeps the previous ones: {}",
             ready.message
         );
+
         match ready.reason.as_str() {
             "Ready" => out.note(format_args!("ingress/{host} is ready")),
             // The scheduler has warned of this.
@@ -55,5 +58,6 @@ pub(crate) async fn wait_for_hosts(
             )),
         }
     }
+
     Ok(())
 }

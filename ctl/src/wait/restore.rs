@@ -27,6 +27,7 @@ pub(crate) async fn wait_until_restored(
     let mut waiting = Spinner::new(out);
     let started = Instant::now();
     let mut first_failure = None::<Instant>;
+
     let node = loop {
         let task = tasks.objects.get(id).with_context(|| format!("task/{id} was deleted"))?;
         let Some(progress) = restore_progress(task) else { break &task.node };
@@ -34,12 +35,15 @@ pub(crate) async fn wait_until_restored(
         if task.phase() == TaskPhase::Failed {
             first_failure.get_or_insert_with(Instant::now);
         }
+
         let failing = first_failure.map(|since| since.elapsed()).unwrap_or_default();
         if let Some(why) = restore_failure(task, started.elapsed(), failing) {
             anyhow::bail!(why);
         }
+
         tokio::time::timeout(POLL_INTERVAL, tasks.changed()).await.unwrap_or(Ok(()))?;
     };
+
     drop(waiting);
     out.note(format_args!("task/{id} is running on {node}"));
     Ok(())

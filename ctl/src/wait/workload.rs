@@ -70,11 +70,13 @@ impl WaitGoal {
         else {
             return Verdict::Failed("the workload was deleted".into());
         };
+
         let count = format!("{} of {} ready", status.ready, status.wanted);
         let is_stabilizing =
             workload.condition(READY).is_some_and(|ready| ready.reason == STABILIZING);
         let revision = if self.revision == 0 { status.revision } else { self.revision };
         let is_any_revision = self.revision == 0 && !status.deleting;
+
         if is_any_revision && is_cron(workload) {
             Verdict::Met(next_run(status))
         } else if is_any_revision && status.rollout.is_some() {
@@ -126,12 +128,14 @@ pub(crate) async fn wait_until_ready(
     if goals.is_empty() {
         return Ok(());
     }
+
     let waiting = async |out: &mut Printer| watch_goals(client, &goals, out).await;
     let results =
         with_timeout(client, "waiting for the tasks to become ready", out, waiting).await?;
     for result in results.iter() {
         out.note(result);
     }
+
     Ok(())
 }
 
@@ -157,6 +161,7 @@ async fn watch_goals(
     let mut waiting = Spinner::new(out);
     let mut results: Vec<Option<String>> = vec![None; goals.len()];
     let mut progress_at = Instant::now();
+
     loop {
         let mut missing = None;
         for (goal, result) in goals.iter().zip(&mut results).filter(|(_, result)| result.is_none())
@@ -169,6 +174,7 @@ async fn watch_goals(
                 Verdict::Failed(message) => anyhow::bail!(goal.describe(&message)),
             }
         }
+
         let Some(missing) = missing else { return Ok(results.into_iter().flatten().collect()) };
         if Instant::now() < progress_at {
             timeout_at(progress_at, workloads.changed()).await.unwrap_or(Ok(()))?;
@@ -186,6 +192,7 @@ async fn watch_start(client: &Client, goal: &WaitGoal, out: &mut Printer) -> any
     let mut tasks =
         WatchCache::<Task>::open(client, Selection::any_of("workload", [&goal.workload])).await?;
     let mut waiting = Spinner::new(out);
+
     loop {
         let workload = workloads.objects.get(&goal.workload);
         match goal.judge(workload) {
@@ -201,6 +208,7 @@ async fn watch_start(client: &Client, goal: &WaitGoal, out: &mut Printer) -> any
                 return Ok(());
             }
         }
+
         // Cancel-safe: each cache keeps what it has already received.
         tokio::select! {
             changed = workloads.changed() => changed?,
@@ -235,6 +243,7 @@ mod tests {
             reason: reason.into(),
             message: reason.into(),
         };
+
         let status = WorkloadStatus {
             revision: 2,
             wanted: 1,

@@ -48,11 +48,13 @@ fn leaky_script(logs: Recorder<wire::LogsRequest>) -> Script {
             if request.task == "lost-0" {
                 return vec![Err(Status::unavailable("node-2: no connection"))];
             }
+
             let line = |text: &str| wire::LogLine {
                 at: from_ms(1),
                 stream: wire::Stream::Stderr.into(),
                 text: format!("{text}\n").into(),
             };
+
             // Also put the secret where the log gets truncated.
             let long = format!("{}{}", "battery staple".repeat(10), "x".repeat((256 << 10) - 70));
             let lines =
@@ -76,6 +78,7 @@ fn workload() -> wire::Workload {
         }]},
     });
     let spec: dray_model::WorkloadSpec = serde_json::from_value(manifest).unwrap();
+
     wire::Workload {
         metadata: named("web"),
         spec: Some(dray_api::spec::write(spec)),
@@ -93,6 +96,7 @@ fn tasks() -> Vec<wire::Task> {
         message: format!("it printed {SECRET}"),
         ..Default::default()
     };
+
     vec![
         task("web-0", "node-1", 1),
         task("lost-0", "node-2", 0),
@@ -132,6 +136,7 @@ fn redacts_env_values_and_reports_missing_parts() {
     let out = String::from_utf8(output.stdout).unwrap();
     let err = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(0), "{err}");
+
     let file = only_file(dir.path());
     let name = file.file_name().unwrap().to_str().unwrap();
     assert!(
@@ -146,6 +151,7 @@ fn redacts_env_values_and_reports_missing_parts() {
             assert!(!text.contains(piece), "{piece} in {name}:\n{}", &text[..text.len().min(2000)]);
         }
     }
+
     let names: Vec<&str> = files.keys().map(String::as_str).collect();
     assert_eq!(
         names,
@@ -166,6 +172,7 @@ fn redacts_env_values_and_reports_missing_parts() {
             "workloads.json",
         ]
     );
+
     let json = |name: &str| -> serde_json::Value { serde_json::from_str(&files[name]).unwrap() };
     let env =
         json("workloads.json")["items"][0]["spec"]["template"]["containers"][0]["env"].clone();
@@ -175,6 +182,7 @@ fn redacts_env_values_and_reports_missing_parts() {
         (&json("status.json")["schedulers"][0]["term"], &json("version.json")["server"]),
         (&7.into(), &"9.9.9".into())
     );
+
     let log = &files["logs/web-0.log"];
     assert!(log.len() < 257 << 10 && log.ends_with("stderr the end\n"), "{} bytes", log.len());
     for missing in [
@@ -185,6 +193,7 @@ fn redacts_env_values_and_reports_missing_parts() {
     ] {
         assert!(files["errors.txt"].contains(missing) && err.contains(missing), "{missing}: {err}");
     }
+
     let bounded =
         requests.all().iter().all(|request| request.tail_lines.is_some() && !request.follow);
     assert!(
@@ -205,9 +214,11 @@ fn skips_logs_on_request_and_never_overwrites() {
         unpack(&file).keys().all(|name| !name.starts_with("logs/")) && requests.all().is_empty()
     );
     assert!(!err.contains("users' data"), "{err}");
+
     let before = std::fs::read(&file).unwrap();
     let (code, out, err) = schedulers.run(&line);
     assert!((code, out.as_str()) == (1, "") && err.contains("case.tar.gz already exists"), "{err}");
+
     assert_eq!(std::fs::read(only_file(dir.path())).unwrap(), before);
 }
 
@@ -221,11 +232,13 @@ fn skips_logs_if_workloads_are_unavailable() {
     let line = format!("debug bundle --timeout 1s -o {}", file.display());
     let (code, _, err) = Schedulers::new().with(script).run(&line);
     assert_eq!(code, 0, "{err}");
+
     let errors = &unpack(&file)["errors.txt"];
     assert!(
         errors.contains("workloads.json: no leader is known") && errors.contains("logs/: skipped"),
         "{errors}"
     );
+
     assert!(requests.all().is_empty());
 }
 
@@ -250,6 +263,7 @@ fn writes_no_file_if_cluster_is_unreachable() {
 #[test]
 fn ctrl_c_leaves_nothing_behind() {
     use rustix::process::{Pid, Signal, kill_process};
+
     let schedulers = Schedulers::new().with_unresponsive_socket();
     for (sent, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
         let dir = tempfile::tempdir().unwrap();
@@ -260,6 +274,7 @@ fn ctrl_c_leaves_nothing_behind() {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
+
         let files = || std::fs::read_dir(dir.path()).unwrap().count();
         wait_until(|| files() == 1);
         kill_process(Pid::from_child(&child), sent).unwrap();

@@ -79,6 +79,7 @@ fn route(script: Arc<Script>, call: http::Request<Body>) -> Reply {
             Err::<(), _>(Status::not_found("not found"))
         });
     }
+
     match method.as_str() {
         "Apply" => unary(call, move |request| (script.apply)(request)),
         "DeleteWorkload" => unary(call, move |request| (script.delete)(request)),
@@ -150,6 +151,7 @@ impl<Q, A, F: FnOnce(Streaming<Q>) -> Stream<A>> StreamingService<Q> for Once<F>
 /// A fake shell that prints its TTY settings, echoes its input, and exits on `exit N`.
 fn shell(requests: Streaming<wire::ExecRequest>) -> Stream<wire::ExecResponse> {
     use wire::exec_request::Message;
+
     let stdout = |text: String| wire::exec_response::Message::Stdout(text.into());
     let input =
         requests.filter_map(|message| ready(message.ok().and_then(|request| request.message)));

@@ -15,6 +15,7 @@ fn wait_batches_updates_of_many_tasks() {
             &format!("{ready} of {TASKS} ready"),
         ))
     };
+
     let schedulers = Schedulers::new().with(Script {
         apply: Box::new(|request| Ok(applied(request))),
         watch: Box::new(move |_| {
@@ -26,5 +27,6 @@ fn wait_batches_updates_of_many_tasks() {
     let (code, _, err) =
         schedulers.run(&format!("apply -f {} --wait", manifest(&schedulers, &["big"])));
     assert!(code == 0 && err.ends_with("2000 of 2000 ready\n"), "{err}");
+
     assert!(err.lines().count() < 200, "{} lines", err.lines().count());
 }

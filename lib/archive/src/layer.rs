@@ -64,11 +64,13 @@ impl WritableLayer {
                     image.names()?.iter().map(|name| (path.join(name), ChangeKind::Deleted)),
                 );
             }
+
             let change = if image.is_some() { ChangeKind::Changed } else { ChangeKind::Added };
             changes.insert(path, if is_whiteout(entry) { ChangeKind::Deleted } else { change });
             Ok(())
         })?;
         self.drop_injected_parents(&mut changes);
+
         Ok(changes)
     }
 
@@ -113,10 +115,12 @@ fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> 
             "file names starting with .wh. are reserved in image layers; rename the file",
         ));
     }
+
     if is_whiteout(entry) {
         let marker: OsString = [OsStr::new(WHITEOUT_PREFIX), name].into_iter().collect();
         return packer.add_empty(&path.with_file_name(marker), &entry.stat, EntryType::Regular);
     }
+
     let records = entry.file().map(attribute_records).transpose()?.unwrap_or_default();
     packer.archive.append_pax_extensions(
         records.iter().map(|(key, value)| (key.as_str(), value.as_slice())),
@@ -125,6 +129,7 @@ fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> 
     if replaces && image.is_some() {
         packer.add_empty(&path.join(OPAQUE_FILE), &entry.stat, EntryType::Regular)?;
     }
+
     Ok(())
 }
 
@@ -136,10 +141,12 @@ fn attribute_records(file: &File) -> io::Result<Vec<(String, Vec<u8>)>> {
     let names = String::from_utf8_lossy(&buffer[..length]).into_owned();
     let kept = ["user.", "security.capability", "system.posix_acl_"];
     let mut records = Vec::new();
+
     for name in names.split('\0').filter(|name| kept.iter().any(|prefix| name.starts_with(prefix)))
     {
         let length = fgetxattr(file, name, &mut buffer[..])?;
         records.push((format!("SCHILY.xattr.{name}"), buffer[..length].to_vec()));
     }
+
     Ok(records)
 }

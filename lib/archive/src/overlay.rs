@@ -72,6 +72,7 @@ pub(crate) fn differences(
         let FileContent::Directory(directory) = &entry.content else {
             return if parent.replaces && is_whiteout(entry) { Ok(()) } else { visit(difference) };
         };
+
         let shown = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
         let image = image.clone().unwrap_or_default();
         let merged = MergedDir { replaces: parent.replaces || shown != image, image, shown };
@@ -79,6 +80,7 @@ pub(crate) fn differences(
         if merged.replaces {
             visit_renamed(path, &merged, &names(directory)?, visit)?;
         }
+
         above.push(merged);
         Ok(())
     })
@@ -95,6 +97,7 @@ fn shown_in(
     if is_opaque(directory) {
         return None;
     }
+
     let old = attribute(directory, "trusted.overlay.redirect").unwrap_or_else(|| name.to_owned());
     Path::new(&old).components().try_fold(parent.clone(), |lower, part| match part {
         Component::RootDir => Some(root.clone()),
@@ -119,6 +122,7 @@ fn visit_renamed(
         let found = FileEntry::open(CWD, &shown.top).map_err(with_path(&path))?;
         let replaces = !shown.directories.is_empty();
         visit(Difference { path: &path, entry: &found, image: image.as_ref(), replaces })?;
+
         visit_renamed(
             &path,
             &MergedDir { image: image.unwrap_or_default(), shown, replaces },
@@ -126,6 +130,7 @@ fn visit_renamed(
             visit,
         )?;
     }
+
     Ok(())
 }
 
@@ -140,6 +145,7 @@ impl LowerEntry {
                 let is_whiteout = found.file_type().is_char_device() && found.rdev() == 0;
                 return (!is_whiteout).then_some(LowerEntry { top: path, directories });
             }
+
             let is_last =
                 !found.is_dir() || File::open(&path).is_ok_and(|directory| is_opaque(&directory));
             directories.extend(found.is_dir().then_some(path));
@@ -147,6 +153,7 @@ impl LowerEntry {
                 break;
             }
         }
+
         Some(LowerEntry { top: directories.first()?.clone(), directories })
     }
 

@@ -32,15 +32,18 @@ pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<
         source.to_owned()
     };
     let top = FileEntry::open(CWD, &path).map_err(with_path(source))?;
+
     if top.is_procfs_or_sysfs() || matches!(top.content, FileContent::Special(_)) {
         let refusal = "cannot copy devices, pipes, sockets or files in /proc and /sys; use `cat` \
                        to read them";
         return Err(with_path(source)(io::Error::other(refusal)));
     }
+
     let mut packer = Packer::new(archive);
     if !name.as_os_str().is_empty() {
         packer.add(name, &top).map_err(with_path(source))?;
     }
+
     walk_tree(&top, name, &mut |path, found| packer.add(path, found))?;
     packer.finish()
 }
@@ -101,8 +104,10 @@ impl<W: Write> Packer<W> {
                 return self.archive.append_link(&mut header(stat, EntryType::Link), path, first);
             }
         }
+
         let mut header = header(stat, EntryType::Regular);
         header.set_size(stat.st_size.unsigned_abs());
+
         // Write exactly the size in the header. Any other length would corrupt the following
         // entries.
         let mut content = file.take(stat.st_size.unsigned_abs());

@@ -24,6 +24,7 @@ fn forged(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
         header.set_cksum();
         archive.append(&header, content).unwrap();
     }
+
     archive.into_inner().unwrap()
 }
 
@@ -47,10 +48,12 @@ fn destination_follows_cp_semantics() {
         for name in ["from", "there"].iter() {
             fs::create_dir(path(name)).unwrap();
         }
+
         fs::write(path("old"), "old").unwrap();
         fs::write(path("from/file"), "text").unwrap();
         fs::hard_link(path("from/file"), path("from/same")).unwrap();
         symlink("file", path("from/link")).unwrap();
+
         let mut archive = Vec::new();
         pack(path(source).to_str().unwrap(), false, &mut archive).unwrap();
         let unpacked = unpack(&archive[..], to(&path(destination), top_name(source)));
@@ -82,10 +85,12 @@ fn malicious_archive_cannot_escape_destination() {
         (&[(Symlink, "logs/a", ".."), (Link, "logs/b", "logs/a/victim")], false),
         (&[(Symlink, "logs/a", "../victim"), (Regular, "logs/a", "")], true),
     ];
+
     for (entries, accepted) in table {
         let dir = tempfile::tempdir().unwrap();
         let victim = dir.path().join("victim");
         fs::write(&victim, "mine").unwrap();
+
         let snapshot = || {
             (
                 fs::read(&victim).unwrap(),

@@ -52,6 +52,7 @@ pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<PathBuf
         let path = entry.path()?.into_owned();
         tree.add(&path, &mut entry).map_err(with_path(&path))?;
     }
+
     // Drain the stream: the sender may report an error after the last entry.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     tree.finish()
@@ -84,6 +85,7 @@ impl<'a> Unpacker<'a> {
                 "destination is a symbolic link; specify its target instead",
             ));
         }
+
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open =
             |dir: &Path| open_without_magic(rustix::fs::CWD, &Path::new(".").join(dir), flags);
@@ -91,10 +93,12 @@ impl<'a> Unpacker<'a> {
             let (parent, name) = to.path.parent().zip(to.path.file_name()).ok_or(Errno::NOENT)?;
             mkdirat(open(parent)?, name, Mode::from_raw_mode(0o777))?;
         }
+
         let (root, top) = match (to.path.parent(), to.path.file_name()) {
             (Some(parent), Some(name)) if !to.path.is_dir() => (parent, name),
             _ => (to.path, OsStr::new(to.name)),
         };
+
         Ok(Unpacker {
             to,
             root: open(root)?.into(),
@@ -146,11 +150,13 @@ impl<'a> Unpacker<'a> {
         if path.as_os_str().is_empty() {
             return Ok(());
         }
+
         let (parent, name) = self.parent(&path)?;
         let (_, is_new) = ensure_directory(&parent, &name, 0o700)?;
         if is_new {
             self.directories.push((path, header.clone()));
         }
+
         Ok(())
     }
 
@@ -162,6 +168,7 @@ impl<'a> Unpacker<'a> {
                 self.to.path.display()
             )));
         }
+
         let (parent, name) = self.parent(path)?;
         let old = statat(&parent, &name, AtFlags::SYMLINK_NOFOLLOW)
             .map(|old| FileType::from_raw_mode(old.st_mode));
@@ -170,9 +177,11 @@ impl<'a> Unpacker<'a> {
                 "cannot overwrite a directory or special file with a file",
             ));
         }
+
         let made = self
             .create_temporary(&parent, entry)
             .and_then(|()| Ok(renameat(&parent, &self.temporary, &parent, &name)?));
+
         // The temporary name is usually gone after the rename.
         let _ = unlinkat(&parent, &self.temporary, AtFlags::empty());
         made

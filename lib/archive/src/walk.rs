@@ -46,6 +46,7 @@ impl FileEntry {
             ),
             other => FileContent::Special(other),
         };
+
         Ok(FileEntry { stat, content })
     }
 
@@ -56,6 +57,7 @@ impl FileEntry {
             OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = File::from(open_without_magic(parent, name, flags)?);
         let stat = fstat(&file)?;
+
         let content = match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => FileContent::Directory(file),
             FileType::RegularFile => FileContent::Regular(file),
@@ -110,6 +112,7 @@ pub(crate) fn walk_tree(
     if top.is_procfs_or_sysfs() {
         return Ok(());
     }
+
     check_depth(path)?;
     for name in names(directory).map_err(with_path(path))? {
         let path = path.join(&name);
@@ -121,6 +124,7 @@ pub(crate) fn walk_tree(
         visit(&path, &found).map_err(with_path(&path))?;
         walk_tree(&found, &path, visit)?;
     }
+
     Ok(())
 }
 

@@ -38,17 +38,20 @@ pub(crate) fn from_secret(
                 "the secret's key {key} is not allowed for backups; remove it (see docs/data.md)"
             ));
         }
+
         let text =
             String::from_utf8(value).map_err(|_| format!("the secret's key {key} must be text"))?;
         // restic ignores the line break at the end of a password file, too.
         Ok((key, text.trim().to_owned()))
     };
+
     let variables = secret
         .into_iter()
         .map(variable)
         .collect::<Result<Environment, _>>()
         .map_err(BackupError::Usage)?;
     let is_set = |key: &&str| variables.get(*key).is_some_and(|value| !value.is_empty());
+
     match REQUIRED
         .iter()
         .find(|(prefix, keys)| location.starts_with(prefix) && !keys.iter().any(is_set))
@@ -69,6 +72,7 @@ pub(crate) fn check_directory(location: &str, dirs: &[PathBuf]) -> Result<(), Ba
     if is_allowed || !path.is_absolute() {
         return Ok(());
     }
+
     Err(BackupError::Usage(format!(
         "{location} is not directly in one of the scheduler's backup_dirs {dirs:?}; change the \
          repository or scheduler.toml"
@@ -126,6 +130,7 @@ mod tests {
         ] {
             assert!(environment("/b/a", &["RESTIC_PASSWORD", key]).is_err(), "{key}");
         }
+
         let fine = environment("/b/a", &["RESTIC_PASSWORD"]).unwrap();
         assert_eq!(redact("bad key hunter2.", &fine), "bad key ***.");
     }
@@ -166,6 +171,7 @@ mod tests {
         for fine in ["/mnt/backup/shop", "/mnt/backup/shop/", "s3:host/bucket"] {
             assert_eq!(check_directory(fine, &dirs), Ok(()));
         }
+
         for refused in [
             "/",
             "/mnt/backup",
@@ -176,6 +182,7 @@ mod tests {
         ] {
             assert!(check_directory(refused, &dirs).is_err(), "{refused}");
         }
+
         assert!(check_directory("/mnt/backup/shop", &[]).is_err());
     }
 }

@@ -120,6 +120,7 @@ impl Repository {
                 "the repository has too many snapshots or tags",
             ));
         }
+
         let snapshots: Option<Vec<ResticSnapshot>> = serde_json::from_slice(&listed)
             .map_err(|error| failed("parse the output of `restic snapshots`", error))?;
         Ok(snapshots.unwrap_or_default())
@@ -197,6 +198,7 @@ impl Repository {
         } else {
             command.arg("restic");
         }
+
         // The location may contain a password, and arguments are visible to all users.
         command.arg("--quiet").args(arguments).env("RESTIC_REPOSITORY", &self.location);
         command.stdin(stdin).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
@@ -205,6 +207,7 @@ impl Repository {
         let stderr =
             child.stderr.take().ok_or_else(|| failed("start restic", "it has no stderr"))?;
         let secret = self.secret.clone().unwrap_or_default();
+
         let errors = tokio::spawn(async move {
             environment::redact(
                 String::from_utf8_lossy(&read_up_to(stderr, ERROR_BYTES_MAX).await).trim(),
@@ -312,11 +315,13 @@ mod tests {
         let location = format!("{}/repository", dir.path().display());
         let repository = Repository::confined(&location, secret, &[dir.path().into()]).unwrap();
         assert_eq!(repository.open(true).await, Ok(true));
+
         let group = BackupGroup {
             name: "db-0".into(),
             volumes: [("db-0/data".into(), 1)].into(),
             owner: None,
         };
+
         let written = async || {
             let mut upload = repository.upload(&group).unwrap();
             // More than a pipe holds, so restic has started reading.
@@ -327,6 +332,7 @@ mod tests {
         assert_eq!(written().await.abort("cut".into()).await, BackupError::Failed("cut".into()));
         assert!(written().await.commit(&[("db-0/data".into(), 2)].into()).await.is_err());
         written().await.commit(&group.volumes).await.unwrap();
+
         assert_eq!(repository.snapshots().await.unwrap().len(), 1);
     }
 

@@ -73,16 +73,19 @@ impl BackupGroup {
                 .map(|(task, _)| task);
             groups.entry(task.unwrap_or(volume)).or_default().insert(volume.clone(), *created_ms);
         }
+
         let groups = groups.into_iter().map(|(name, volumes)| BackupGroup {
             name: name.into(),
             volumes,
             owner: None,
         });
+
         let is_wanted = |group: &BackupGroup| match names {
             [] => !group.name.contains('/'),
             names => names.iter().any(|name| group.has(name)),
         };
         let groups: Vec<_> = groups.filter(is_wanted).collect();
+
         match names.iter().find(|name| !groups.iter().any(|group| group.has(name))) {
             Some(name) => Err(BackupError::Usage(format!(
                 "volume {name} not found; run `clusterctl get volumes` to list volumes"
@@ -108,6 +111,7 @@ impl BackupGroup {
         let volumes = self.volumes.keys().map(|volume| tag_for(volume));
         let task = (!self.name.contains('/')).then(|| tag_for(&self.name));
         let owner = self.owner.as_ref().map(|owner| format!("{OWNER_TAG}{owner}"));
+
         volumes
             .chain(task)
             .chain(owner)
@@ -151,11 +155,13 @@ impl BackupGroup {
         if keep.keeps_all() {
             return Vec::new();
         }
+
         let is_old = |snapshot: &&ResticSnapshot| {
             keep.within.is_none_or(|within| {
                 Duration::from_millis(now_ms.saturating_sub(snapshot.time_ms)) > within
             })
         };
+
         let last = usize::try_from(keep.last.unwrap_or(1)).unwrap_or(usize::MAX);
         let past =
             self.history(snapshots).into_iter().filter(|snapshot| snapshot.time_ms <= now_ms);
@@ -202,6 +208,7 @@ pub fn select_backup<'a>(
         snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
     found.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
     found.sort_by_key(|snapshot| snapshot.time_ms);
+
     let key = |snapshot: &'a ResticSnapshot| {
         if id.is_some() || snapshot.time_ms > now_ms {
             snapshot.id.as_str()
@@ -211,6 +218,7 @@ pub fn select_backup<'a>(
     };
     let latest: BTreeMap<&str, &ResticSnapshot> =
         found.into_iter().map(|snapshot| (key(snapshot), snapshot)).collect();
+
     match latest.into_values().collect::<Vec<_>>()[..] {
         [] => {
             let id = id.map(|id| format!(" {id}")).unwrap_or_default();
@@ -232,6 +240,7 @@ pub fn select_backup<'a>(
             } else {
                 "volumes have had this name, or a backup is dated in the future"
             };
+
             Err(BackupError::Usage(format!(
                 "cannot select a backup of {name}: multiple {why}. Use --snapshot to choose one of:\n{}",
                 list.join("\n")
@@ -291,11 +300,13 @@ mod tests {
             "web-0/files",
         ];
         let all = all.map(|name| (name.into(), 1)).into();
+
         let select = |names: &[&str]| {
             let groups = BackupGroup::select(
                 &all,
                 &names.iter().map(|name| (*name).into()).collect::<Vec<_>>(),
             );
+
             let groups: Vec<_> = groups
                 .ok()?
                 .iter()
@@ -309,6 +320,7 @@ mod tests {
             select(&["db-0/data.1", "db-0.shop/data"]).unwrap(),
             "db-0.shop:1 db-0/data.1:1"
         );
+
         assert_eq!(select(&["db-0/data.1", "db-1/data"]), None);
     }
 
@@ -333,12 +345,14 @@ mod tests {
             [1, 2].map(|hour| ResticSnapshot { tags: group.tags(), ..snapshot("a", 1, hour) })
         };
         let snapshots: Vec<_> = groups.iter().flat_map(taken).collect();
+
         for group in groups {
             let expired = group.expired(
                 &snapshots,
                 RetentionPolicy { last: Some(1), within: None },
                 9 * HOUR_MS,
             );
+
             assert_eq!(
                 expired.iter().map(|one| (one.time_ms, &one.tags)).collect::<Vec<_>>(),
                 [(HOUR_MS, &group.tags())]
@@ -363,6 +377,7 @@ mod tests {
         assert_eq!(expired(None, Some(5), 10), "a");
         assert_eq!(expired(Some(1), Some(20), 10), "");
         assert_eq!(expired(Some(2), Some(5), 999), "a");
+
         assert_eq!(expired(None, Some(5), 999), "ba");
     }
 
@@ -393,10 +408,12 @@ mod tests {
                 .map(|one| one.id.as_str())
                 .map_err(|e| e.to_string())
         };
+
         assert_eq!(
             [chosen("db-0/data", None, 2), chosen("db-0", None, 2), chosen("db-0", Some("a"), 3)],
             [Ok("b1"), Ok("b1"), Ok("a1")]
         );
+
         let asked = chosen("db-0/data", None, 3).unwrap_err();
         assert!(
             asked.contains("b1 of 1970-01-01T02:00")
@@ -404,6 +421,7 @@ mod tests {
                 && !asked.contains("a1"),
             "{asked}"
         );
+
         assert!(chosen("db-1/data", None, 3).unwrap_err().contains("no backup"));
     }
 }

@@ -144,6 +144,7 @@ impl Client {
             };
             Some((client, response.into_inner()))
         });
+
         futures::future::join_all(responses).await.into_iter().flatten().collect()
     }
 
@@ -162,6 +163,7 @@ impl Client {
         let mut forwarded = http::Request::post(request.uri()).header("te", "trailers");
         forwarded = forwarded.header(http::header::CONTENT_TYPE, "application/grpc");
         forwarded = forwarded.header(dray_api::access::WITHOUT_ADMIN_HEADER, "1");
+
         let forwarded = forwarded
             .body(request.into_body())
             .map_err(|error| Status::internal(error.to_string()))?;
@@ -174,6 +176,7 @@ impl Client {
         if status.is_some_and(|status| Client::is_retryable(&status)) {
             self.current.store((index + 1) % self.schedulers.len(), Ordering::Relaxed);
         }
+
         response
     }
 
@@ -202,6 +205,7 @@ impl Client {
             let Some(reason) = RetryReason::of(&status) else {
                 return Err(CallError::from(status));
             };
+
             round.tried.push(FailedAttempt { scheduler: scheduler.name.clone(), reason, status });
             self.current.store((index + 1) % self.schedulers.len(), Ordering::Relaxed);
             if round.tried.len() < self.schedulers.len() {
@@ -210,6 +214,7 @@ impl Client {
             if round.is_last(retry) || Instant::now() + RETRY_DELAY >= deadline {
                 return Err(round.error());
             }
+
             tokio::time::sleep(RETRY_DELAY).await;
             round = RetryRound { number: round.number + 1, tried: Vec::new() };
         }
@@ -247,6 +252,7 @@ fn tcp(credentials: &Credentials, server: &str) -> Result<SchedulerChannel, Setu
     {
         return Err(SetupError::Address(server.into()));
     }
+
     let channel = credentials.channel_to(server, ExpectedPeer::AnyScheduler)?.into();
     Ok(SchedulerChannel { name: server.to_owned(), channel })
 }
@@ -353,6 +359,7 @@ mod tests {
         let broken = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let mut lost = Status::new(Code::Unavailable, "transport error");
         lost.set_source(std::sync::Arc::new(broken));
+
         for (status, reason) in [
             (lost, Some(RetryReason::Unreachable)),
             (Reason::NoLeader.status("election"), Some(RetryReason::Transient)),
@@ -381,6 +388,7 @@ mod tests {
         ] {
             assert_eq!(RetryRound { number, tried }.is_last(retry), last);
         }
+
         let error = RetryRound { number: 1, tried: vec![dead(), electing()] }.error();
         assert_eq!(error.to_string(), "no leader is known");
         assert!(

@@ -61,6 +61,7 @@ fn advice(tried: &[(String, String)]) -> String {
                             cluster; ask an admin for a new context or certificate";
     const DOWN: &str = "check that the cluster is running (for a local one, `clusterctl local status`), or specify \
         another scheduler with --server HOST:PORT or --socket PATH\nif schedulers are lost for good, see docs/recovery.md";
+
     let any = |is: fn(&str) -> bool| tried.iter().any(|(_, cause)| is(cause));
     match (any(is_distrust), any(is_vague)) {
         (true, _) => DISTRUST.into(),
@@ -81,6 +82,7 @@ fn describe(status: &Status) -> String {
             format!("the request is invalid:{lines}")
         }
     };
+
     let hint = match status.code() {
         Code::Unauthenticated => {
             "ask an admin for a token (`clusterctl token create USER`); see docs/users.md"
@@ -91,6 +93,7 @@ fn describe(status: &Status) -> String {
         }
         _ => return problem,
     };
+
     format!("{problem}\nhint: {hint}")
 }
 

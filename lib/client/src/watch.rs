@@ -70,6 +70,7 @@ impl Client {
                 WatchEvent::Removed(_) | WatchEvent::Restarted => current = None,
                 WatchEvent::Synced => {}
             }
+
             if watch.synced
                 && let ControlFlow::Break(result) = judge(current.as_ref())
             {
@@ -89,12 +90,15 @@ impl<T: Kind> Watch<'_, T> {
                     Err(CallError::Refused(status)) => self.handle_stream_error(*status).await?,
                     Err(error) => return Err(error),
                 }
+
                 if !self.synced {
                     self.after = 0;
                     return Ok(WatchEvent::Restarted);
                 }
+
                 continue;
             };
+
             match stream.try_next().await {
                 Ok(Some(response)) => {
                     if let Some(change) = self.receive(response) {

@@ -88,6 +88,7 @@ impl DiscoveryError {
     /// The scheduler's message, if it refused the agent for a reason that only an operator can fix.
     pub fn permanent_refusal(&self) -> Option<String> {
         use Reason::{AgentVersion, ClusterOnHold, LogMismatch, NodeNotApproved};
+
         let DiscoveryError::Refused { status, .. } = self else { return None };
         if matches!(
             Reason::of(status),
@@ -95,6 +96,7 @@ impl DiscoveryError {
         ) {
             return Some(status.message().into());
         }
+
         let cause = cause(status);
         is_distrust(&cause).then(|| {
             format!(

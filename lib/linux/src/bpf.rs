@@ -70,6 +70,7 @@ impl Map {
             Kind::LruHash => (9, 0),
             Kind::PerCpuArray => (6, 0),
         };
+
         let attributes = [
             kind | (key_bytes as u64) << 32,
             value_bytes as u64 | u64::from(max_entries) << 32,
@@ -192,6 +193,7 @@ fn attach(
 pub fn socket_storage() -> io::Result<OwnedFd> {
     const SOCKET_STORAGE: u64 = 24;
     const NO_PREALLOCATION: u64 = 1;
+
     // Socket storage requires BTF (Documentation/bpf/btf.rst): a header, type 1 `int`, type 2
     // `int[3]`, and the strings.
     let words =
@@ -200,6 +202,7 @@ pub fn socket_storage() -> io::Result<OwnedFd> {
     let described: Vec<u8> =
         words.into_iter().flat_map(u32::to_le_bytes).chain(*b"\0int\0").collect();
     let types = bpf_syscall_fd(TYPES_LOAD, &[pointer(&described), 0, described.len() as u64])?;
+
     // union bpf_attr: map type and key size, value size, flags, ..., BTF fd and key type ID, value
     // type ID.
     bpf_syscall_fd(
@@ -221,10 +224,12 @@ fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io
     attributes[0] = kind | (instructions.len() as u64) << 32;
     attributes[1] = pointer(instructions);
     attributes[2] = pointer(LICENSE.to_bytes_with_nul());
+
     if kind == TYPE_SYSCALL {
         const SLEEPABLE: u64 = 16;
         attributes[5] = SLEEPABLE << 32;
     }
+
     attributes[8] = attachment << 32;
     attributes[13] = u64::from(id) << 32;
     bpf_syscall_fd(PROGRAM_LOAD, &attributes)

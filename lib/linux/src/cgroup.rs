@@ -90,6 +90,7 @@ fn children(dir: &OwnedFd) -> io::Result<Vec<CString>> {
             found.extend(is_child.then(|| entry.file_name().to_owned()));
         }
     }
+
     Ok(found)
 }
 

@@ -32,6 +32,7 @@ fn replace(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> 
         // Don't leave a partial file behind.
         let _ = fs::remove_file(&new);
     }
+
     written
 }
 
@@ -81,12 +82,14 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("state.json");
         fs::write(dir.path().join("state.json.new"), "left by a killed process").expect("write");
+
         for (write, content) in
             [(replace_file as fn(&_, &_) -> _, "1"), (replace_file_durably, "2")]
         {
             write(&file, content.as_bytes()).expect("replace");
             assert_eq!(fs::read_to_string(&file).expect("read"), content);
         }
+
         assert_eq!(file.metadata().expect("is there").permissions().mode() & 0o777, 0o600);
         assert_eq!(
             fs::read_dir(dir.path()).expect("list").count(),
@@ -107,6 +110,7 @@ mod tests {
             }
         };
         std::thread::scope(|scope| (0..4).for_each(|byte| drop(scope.spawn(move || write(byte)))));
+
         assert_eq!(
             fs::read_dir(dir.path()).expect("list").count(),
             1,

@@ -49,6 +49,7 @@ pub fn clone3(options: &CloneOptions<'_>) -> io::Result<Forked> {
         0,
         "the child needs its own copy of the memory"
     );
+
     let mut pidfd: RawFd = -1;
     let args = CloneArgs {
         flags: options.flags
@@ -64,6 +65,7 @@ pub fn clone3(options: &CloneOptions<'_>) -> io::Result<Forked> {
         cgroup: options.cgroup.map_or(0, |fd| widen(fd.as_raw_fd())),
         ..CloneArgs::default()
     };
+
     // SAFETY: `args` is a live clone_args of the given size, and `pidfd` is a live i32. With no
     // stack and no CLONE_VM, the child gets a copy of this memory, as after fork. The caller is
     // single-threaded or its child takes no lock, so none that a missing thread holds is used.

@@ -29,6 +29,7 @@ impl MountView {
         if !is_chrooted(pid) {
             return Ok(Self { dir, thread: None });
         }
+
         let namespace = File::open(dir.join("ns/mnt"))?;
         let (report, entered) = channel();
         let (stop, stopped) = channel();

@@ -43,6 +43,7 @@ impl MountEntry<'_> {
             "cgroup" => controllers.split(',').any(|name| self.has_super_option(name)),
             _ => false,
         };
+
         let mut cgroups =
             memberships.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
         let (_, path) = cgroups.find(|(controllers, _)| is_this_hierarchy(controllers))?;

@@ -67,6 +67,7 @@ pub fn descriptors(pid: i32, is_wanted: impl Fn(&Path) -> bool) -> io::Result<Ve
         }
         Ok(numbers)
     };
+
     list().or_else(|cause| if is_gone(&cause) { Ok(Vec::new()) } else { Err(cause) })
 }
 

@@ -70,6 +70,7 @@ mod tests {
         assert_eq!(host_end_name("redis-0@3"), "dvHQ6mD2kmXNSGE");
         assert_eq!(host_end_name(&"long".repeat(60)).len(), 15);
         assert_ne!(host_end_name("redis-0@3"), host_end_name("redis-0@4"));
+
         // These collide in FNV-1a.
         assert_ne!(
             host_end_name("gghgjhccjkdin-0.shop@10"),

@@ -52,6 +52,7 @@ impl ArpMessage {
             [0, 2] => ArpOperation::Reply,
             _ => return None,
         };
+
         let host = |at: usize| {
             Some((
                 Mac(*frame[at..].first_chunk()?),
@@ -76,6 +77,7 @@ impl ArpMessage {
             &target.0.0,
             &target.1.octets(),
         ];
+
         parts.concat()
     }
 }
@@ -161,12 +163,14 @@ mod tests {
         let asked = ArpRequest::build(asker, address);
         let request = ArpRequest::parse(&asked).unwrap();
         assert_eq!(request, ArpRequest { address, sender: (Mac::of(asker), asker) });
+
         assert_eq!(
             hex(&request.reply(Mac::of(address))),
             "02d70a58010202d70a58010308060001080006040002\
              02d70a5801030a58010302d70a5801020a580102"
         );
         assert_eq!(ArpRequest::parse(&request.reply(Mac::of(address))), None);
+
         assert_eq!(ArpRequest::parse(&asked[..asked.len() - 1]), None);
     }
 }

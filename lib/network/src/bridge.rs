@@ -59,18 +59,22 @@ pub fn plan_bridge(
         (Some(link), Some(mac)) if link.mac != Some(mac) => steps.push(BridgeStep::SetMac(mac)),
         (Some(_), _) => {}
     }
+
     if have.is_none_or(|link| link.mtu != want.mtu) {
         steps.push(BridgeStep::SetMtu(want.mtu));
     }
+
     let unwanted = addresses.iter().filter(|address| !want.addresses.contains(address));
     steps.extend(unwanted.map(|&address| BridgeStep::DropAddress(address)));
     let missing = want.addresses.iter().filter(|address| !addresses.contains(address));
     steps.extend(missing.map(|&address| BridgeStep::AddAddress(address)));
+
     match (have.is_some_and(|link| link.up), want.up) {
         (false, true) => steps.push(BridgeStep::Up),
         (true, false) => steps.push(BridgeStep::Down),
         (true, true) | (false, false) => {}
     }
+
     steps
 }
 
@@ -96,6 +100,7 @@ async fn apply_bridge_step(
     if step == BridgeStep::Create {
         return create_bridge(netlink, want).await;
     }
+
     let link = netlink.get(name).await?;
     let change = by_index(link.index);
     match step {
@@ -169,6 +174,7 @@ pub(crate) async fn set_port(
         .isolated(matches!(role, PortRole::Tunnel | PortRole::Miss))
         .neigh_suppress(matches!(role, PortRole::Tunnel | PortRole::Miss))
         .build();
+
     netlink.change("set bridge port options of", &port.name, message).await
 }
 
@@ -214,13 +220,16 @@ mod tests {
                 "{have:?} {addresses:?}"
             );
         };
+
         use BridgeStep::{AddAddress, Create, DropAddress, SetMac, SetMtu, Up};
+
         check(None, &[], &[Create, SetMtu(1450), AddAddress(address), Up]);
         check(Some(link()), &[address], &[]);
         check(Some(link()), &[], &[AddAddress(address)]);
         check(Some(link()), &[other], &[DropAddress(other), AddAddress(address)]);
         check(Some(Link { mtu: 1500, ..link() }), &[address], &[SetMtu(1450)]);
         check(Some(Link { up: false, ..link() }), &[address], &[Up]);
+
         check(Some(Link { mac: None, ..link() }), &[address], &[SetMac(Mac::of(address.addr()))]);
     }
 

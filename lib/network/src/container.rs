@@ -40,6 +40,7 @@ impl NodeNetwork {
         for container in containers {
             set_mtu(&Netlink::open_in(container)?, |name| name == CONTAINER_END, mtu).await?;
         }
+
         let is_overlay_link = |name: &str| {
             [BRIDGE, VOID_BRIDGE, TUNNEL].contains(&name) || name.starts_with(HOST_END_PREFIX)
         };

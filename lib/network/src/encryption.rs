@@ -59,13 +59,16 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
     if netlink.find(WIREGUARD_LINK).await?.is_none() {
         netlink.create(WIREGUARD_LINK, LinkWireguard::new(WIREGUARD_LINK).build()).await?;
     }
+
     if wg(&["show", WIREGUARD_LINK, "private-key"], "")?.trim() == "(none)" {
         let key = wg(&["genkey"], "")?;
         let port = WIREGUARD_PORT.to_string();
         wg(&["set", WIREGUARD_LINK, "listen-port", &port, "private-key", "/dev/stdin"], &key)?;
     }
+
     let mtu = underlay_mtu(&netlink, underlay).await? - WIREGUARD_OVERHEAD_BYTES;
     let link = netlink.get(WIREGUARD_LINK).await?;
+
     // Routing is asymmetric here, so use loose reverse path filtering. The kernel applies it only
     // to links that have an address.
     set_sysctl(&format!("net/ipv4/conf/{WIREGUARD_LINK}/rp_filter"), "2");
@@ -73,6 +76,7 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
     let link = link.index;
     netlink.change("set the MTU of", WIREGUARD_LINK, by_index(link).mtu(mtu).up().build()).await?;
     ensure_wireguard_route(&netlink, port).await?;
+
     Ok(wg(&["show", WIREGUARD_LINK, "public-key"], "")?.trim().to_owned())
 }
 
@@ -89,6 +93,7 @@ impl NodeNetwork {
             if changes.is_empty() {
                 return Ok(());
             }
+
             let arguments =
                 ["set", WIREGUARD_LINK].into_iter().chain(changes.iter().map(String::as_str));
             wg(&arguments.collect::<Vec<_>>(), "").map(drop)
@@ -107,6 +112,7 @@ fn peer_changes(known: &str, nodes: &BTreeMap<Ipv4Addr, String>) -> Vec<String> 
     let gone = known
         .difference(&wanted)
         .map(|(key, _)| ["peer", key, "remove"].map(str::to_owned).to_vec());
+
     let new = wanted.difference(&known).map(|(key, range)| {
         let endpoint = format!("{}:{WIREGUARD_PORT}", range.trim_end_matches("/32"));
         ["peer", key, "endpoint", &endpoint, "allowed-ips", range].map(str::to_owned).to_vec()

@@ -114,11 +114,13 @@ impl NodeNetwork {
             load("-f", &rules::render(&node, rules))?;
             self.was_router.store(node.is_router, Ordering::Relaxed);
             relax_conntrack();
+
             // Enable forwarding only after the rules are loaded, so that all forwarded traffic is
             // filtered.
             if !node.is_router {
                 enable_link_forwarding().map_err(FirewallError::Forward)?;
             }
+
             flows::delete_stale_udp_entries(self.spec().underlay, &rules.published)
                 .map_err(FirewallError::Conntrack)
         })?
@@ -203,6 +205,7 @@ fn enable_link_forwarding() -> io::Result<()> {
             }
         }
     }
+
     Ok(())
 }
 

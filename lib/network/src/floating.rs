@@ -90,6 +90,7 @@ impl NodeNetwork {
                 matches!(attribute, RouteAttribute::Destination(RouteAddress::Inet(to)) if wanted.contains_key(to))
             })
         };
+
         for stale in listed
             .into_iter()
             .filter(|route| route.header.protocol == ROUTE_PROTOCOL && !is_wanted(route))
@@ -97,6 +98,7 @@ impl NodeNetwork {
             let deleted = ignore_errno(libc::ESRCH, routes.del(stale).execute().await);
             deleted.map_err(LinkError::of("delete a floating IP's route on", BRIDGE))?;
         }
+
         for (address, task) in wanted {
             let route = RouteMessageBuilder::<Ipv4Addr>::new()
                 .destination_prefix(*address, 32)
@@ -105,6 +107,7 @@ impl NodeNetwork {
             let added = routes.add(route).replace().execute().await;
             added.map_err(LinkError::of("add a floating IP's route on", BRIDGE))?;
         }
+
         Ok(())
     }
 
@@ -131,6 +134,7 @@ impl NodeNetwork {
             .ok_or(FloatingIpError::NotOnNetwork(network))?;
         let socket =
             self.namespace().run(|| PacketSocket::arp(link.index)).map_err(LinkError::from)??;
+
         Ok(ArpResponder {
             socket: socket.into_async()?,
             link: link.index,

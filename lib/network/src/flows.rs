@@ -109,18 +109,21 @@ impl NodeNetwork {
                         gateway: None,
                     });
                 }
+
                 let flow = entry.flow(own, |address| range.contains(address));
                 let Some(flow) = flow
                     .filter(|flow| *flow.task.ip() == task && !range.contains(flow.outside.ip()))
                 else {
                     continue;
                 };
+
                 if entry.is_opening() && entry.original.from == flow.outside {
                     table.delete(entry.original, flow.transport)?;
                 } else {
                     flows.push(flow);
                 }
             }
+
             Ok(flows)
         })
     }
@@ -148,6 +151,7 @@ impl NodeNetwork {
         for gateway in gateways {
             self.ensure_gateway_route(gateway).await?;
         }
+
         if elsewhere.is_empty() {
             Ok(())
         } else {
@@ -177,6 +181,7 @@ impl NodeNetwork {
             .gateway(gateway)
             .output_interface(self.links.bridge);
         let mark = mark_of(gateway);
+
         // Match only packets from tasks: the VXLAN datagram that carries them to the gateway
         // inherits the mark.
         let what = vec![RuleAttribute::Iifname(BRIDGE.to_owned()), RuleAttribute::FwMark(mark)];
@@ -203,6 +208,7 @@ pub(crate) fn delete_stale_udp_entries(
     if published.keys().all(|(transport, _)| *transport != Transport::Udp) {
         return Ok(());
     }
+
     let mut table = Conntrack::open()?;
     for entry in table.list()?.iter().filter(|entry| entry.transport == Some(Transport::Udp)) {
         let target = published.get(&(Transport::Udp, entry.original.to.port()));
@@ -211,6 +217,7 @@ pub(crate) fn delete_stale_udp_entries(
             table.delete(entry.original, Transport::Udp)?;
         }
     }
+
     Ok(())
 }
 
@@ -275,6 +282,7 @@ impl Conntrack {
             ConntrackAttribute::CtaTupleReply(reply.tuple(flow.transport)),
             ConntrackAttribute::CtaMark(flow.gateway.map_or(0, mark_of)),
         ];
+
         match flow.transport {
             Transport::Tcp => {
                 let liberal =
@@ -289,9 +297,11 @@ impl Conntrack {
             }
             Transport::Udp => attributes.push(ConntrackAttribute::CtaTimeout(UDP_TIMEOUT_S)),
         }
+
         attributes.push(ConntrackAttribute::CtaStatus(
             Status::Assured | Status::SeenReply | Status::Confirmed,
         ));
+
         self.request(ConntrackMessage::New(attributes), NLM_F_CREATE)
     }
 
@@ -341,6 +351,7 @@ impl AddressPair {
                 _ => {}
             }
         }
+
         let [from, to] = [0, 1].map(|end: usize| SocketAddrV4::new(addresses[end], ports[end]));
         (AddressPair { from, to }, transport)
     }
@@ -350,6 +361,7 @@ impl AddressPair {
             Transport::Tcp => Protocol::Tcp,
             Transport::Udp => Protocol::Udp,
         };
+
         vec![
             Tuple::Ip(vec![
                 IPTuple::SourceAddress((*self.from.ip()).into()),
@@ -372,6 +384,7 @@ impl ConntrackEntry {
         else {
             return None;
         };
+
         let mut entry = ConntrackEntry::default();
         for attribute in attributes {
             match attribute {
@@ -389,6 +402,7 @@ impl ConntrackEntry {
                 _ => {}
             }
         }
+
         entry.transport.is_some().then_some(entry)
     }
 
@@ -422,12 +436,14 @@ impl ConntrackEntry {
         if self.is_closed() || !has_remote_gateway && !self.is_translated {
             return None;
         }
+
         // NAT may have rewritten either end, so use the tuple in which the task is the sender.
         let (task, outside) = if is_task(self.original.from.ip()) {
             (self.original.from, self.original.to)
         } else {
             (self.reply.from, self.reply.to)
         };
+
         let gateway = if has_remote_gateway {
             Ipv4Addr::from(u32::from(own) & GATEWAY_MARK_MASK | self.mark & !GATEWAY_MARK_MASK)
         } else {

@@ -78,15 +78,18 @@ impl NodeNetwork {
         let pointed = entry.destination(node.into()).replace().execute().await;
         pointed.map_err(LinkError::of("add a forwarding entry on", TUNNEL))?;
         endpoints.insert(address, node);
+
         let neighbours = self.netlink.handle().neighbours();
         let neighbour = neighbours
             .add(self.links.bridge, address.into())
             .link_layer_address(&Mac::of(address).0);
+
         neighbour
             .replace()
             .execute()
             .await
             .map_err(LinkError::of("add a neighbor entry on", BRIDGE))?;
+
         // Keep an existing bridge entry: it belongs to a local instance or to its packet buffer.
         let bridge_entry =
             self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Controller);
@@ -123,6 +126,7 @@ impl NodeNetwork {
         if endpoints.contains_key(&address) {
             return self.steer(Mac::of(address), self.links.tunnel, TUNNEL).await;
         }
+
         // Without an entry, the next frame to the address triggers an endpoint lookup.
         self.delete(entry_message(
             self.links.buffer_port,
@@ -138,12 +142,14 @@ impl NodeNetwork {
         let ForwardingTables { remote, ports } = self.forwarding_tables().await?;
         let mut endpoints = self.remote_endpoints.lock().await;
         endpoints.extend(remote.into_iter().map(|(address, remote)| (address, remote.node)));
+
         for (mac, _) in
             ports.into_iter().filter(|(_, bridge_entry)| *bridge_entry == ForwardingPort::Buffer)
         {
             self.delete(entry_message(self.links.buffer_port, mac, NeighbourFlags::Controller))
                 .await?;
         }
+
         Ok(())
     }
 
@@ -155,10 +161,12 @@ impl NodeNetwork {
                 handle.neighbours().get().set_address_family(AddressFamily::Bridge).execute()
             })
             .await;
+
         let mut tables = ForwardingTables::default();
         for entry in entries.map_err(LinkError::of("list the forwarding entries of", TUNNEL))? {
             self.collect_entry(&mut tables, &entry);
         }
+
         Ok(tables)
     }
 

@@ -82,6 +82,7 @@ impl NetfilterSocket {
                 .map_err(io::Error::other)?
                 .next_multiple_of(4);
             rest = rest.get(taken.max(4)..).unwrap_or_default();
+
             messages.push(message);
         }
         Ok(messages)

@@ -299,6 +299,7 @@ fn decode_link(message: LinkMessage) -> Link {
         has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
         ..Link::default()
     };
+
     for attribute in message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name = name,
@@ -313,6 +314,7 @@ fn decode_link(message: LinkMessage) -> Link {
             _ => {}
         }
     }
+
     link
 }
 
@@ -328,6 +330,7 @@ fn decode_tunnel(info: LinkInfo) -> Option<VxlanSettings> {
             _ => {}
         }
     }
+
     Some(tunnel)
 }
 

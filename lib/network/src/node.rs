@@ -136,16 +136,19 @@ impl NodeNetwork {
         if netlink.find(BRIDGE).await?.is_none() {
             check_ranges(&netlink, [spec.overlay.trunc(), spec.services]).await?;
         }
+
         let largest_mtu = max_overlay_mtu(&netlink, spec.underlay, spec.is_encrypted).await?;
         let links = ensure_links(&netlink, &spec, largest_mtu).await?;
         let is_other_bridge =
             |link: &Link| link.is_bridge && link.name != BRIDGE && link.name != VOID_BRIDGE;
         let has_others = netlink.list().await?.iter().any(is_other_bridge);
         namespace.run(|| apply_node_sysctls(has_others)).map_err(LinkError::from)?;
+
         let sender = namespace.run(PacketSocket::sender).map_err(LinkError::from)?;
         let sender = sender.map_err(NodeNetworkError::Sender)?;
         let (relays, remote_endpoints, veth_changes) = Default::default();
         let mtu = AtomicU32::new(largest_mtu);
+
         let network = Self {
             netlink,
             namespace,
@@ -160,6 +163,7 @@ impl NodeNetwork {
             veth_changes,
         };
         network.adopt_forwarding().await?;
+
         Ok(network)
     }
 
@@ -195,6 +199,7 @@ fn apply_node_sysctls(has_other_bridges: bool) {
     // Containers use only IPv4. Disabling IPv6 also makes the node ignore router advertisements
     // from them.
     set_sysctl(&format!("net/ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
+
     // Passing bridged frames through the IP rules costs time and isn't needed, but other bridges
     // may rely on it.
     if !has_other_bridges {
@@ -235,6 +240,7 @@ async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), Nod
             });
         }
     }
+
     Ok(())
 }
 
@@ -285,10 +291,12 @@ async fn ensure_links(
     let bridges = [main.index, void.index];
     let (buffer_port, buffer_peer) =
         ensure_capture_port(netlink, [BUFFER_PORT, BUFFER_PEER], bridges, PortRole::Buffer).await?;
+
     let (_, miss_peer) =
         ensure_capture_port(netlink, [MISS_PORT, MISS_PEER], bridges, PortRole::Miss).await?;
     let tunnel = TunnelSpec { vni: spec.vni, port: spec.port, local: spec.underlay, mtu };
     let tunnel = vxlan::ensure_tunnel(netlink, &tunnel, main.index).await?;
+
     Ok(NodeLinks {
         bridge: main.index,
         void: void.index,
@@ -311,6 +319,7 @@ async fn ensure_capture_port(
     if netlink.find(port).await?.is_none() {
         netlink.create(port, LinkVeth::new(port, peer).build()).await?;
     }
+
     let port = netlink.get(port).await?;
     let peer = netlink.get(peer).await?;
     bridge::attach(netlink, &peer, void).await?;
@@ -319,6 +328,7 @@ async fn ensure_capture_port(
     for link in [&port, &peer].into_iter().filter(|link| !link.up) {
         netlink.bring_up(&link.name).await?;
     }
+
     Ok((port, peer))
 }
 

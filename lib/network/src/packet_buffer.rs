@@ -267,10 +267,12 @@ impl PacketBuffer {
         let Some(frame) = self.socket.receive().map_err(|cause| self.read_error(cause))? else {
             return Ok(false);
         };
+
         match send(&self.socket, &frame) {
             Ok(()) => released.frames += 1,
             Err(_) => released.lost += 1,
         }
+
         Ok(true)
     }
 

@@ -122,11 +122,13 @@ impl ServiceTable {
             .copied()
             .collect();
         gone.into_iter().try_for_each(|address| self.remove(address)).map_err(failed)?;
+
         for (address, service) in wanted {
             if self.installed.get(address).is_none_or(|known| known.service != *service) {
                 self.put(*address, service).map_err(failed)?;
             }
         }
+
         Ok(())
     }
 
@@ -141,6 +143,7 @@ impl ServiceTable {
         for (index, task) in (0..count).zip(&backends) {
             self.maps.backends.set(&[key, generation, index], &[raw_address(*task)])?;
         }
+
         self.maps.services.set(&[key], &[count, generation, u32::from(service.sticky)])?;
         let known = InstalledService { service: service.clone(), generation, backend_count: count };
         self.installed
@@ -202,6 +205,7 @@ mod tests {
             })
         };
         let before = of(&[1, 2, 3, 4]);
+
         let after = of(&[1, 2, 4]);
         assert_eq!((before.len(), after.len()), (256, 256));
         let moved = before.iter().zip(&after).filter(|(before, after)| before != after);

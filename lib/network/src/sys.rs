@@ -73,6 +73,7 @@ impl PacketSocket {
         if let Some(mac) = mac {
             socket.filter(mac)?;
         }
+
         // Bind last, so that no frame is received before the filter is in place.
         socket.bind(link_address(link)?)
     }
@@ -129,6 +130,7 @@ impl PacketSocket {
                 length_of(&address),
             )
         };
+
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
@@ -147,6 +149,7 @@ impl PacketSocket {
                 &raw mut length,
             )
         })?;
+
         // SAFETY: all bytes are initialized, zeroed if not written, and every pattern is valid.
         Ok(unsafe { stats.assume_init() }.tp_drops)
     }
@@ -165,6 +168,7 @@ impl PacketSocket {
         let unless =
             |value, skip| instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, skip, value);
         let keep_bytes = |length| instruction(libc::BPF_RET | libc::BPF_K, 0, length);
+
         let mut program = [
             load(libc::BPF_W, 0),
             unless(u32::from_be_bytes([a, b, c, d]), 3),
@@ -254,17 +258,21 @@ mod tests {
             assert!(
                 Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success()
             );
+
             let sender = PacketSocket::sender().unwrap();
             let keeper = PacketSocket::capture(LOOPBACK, None, 1 << 20).unwrap();
             for number in 0..3 {
                 sender.send(LOOPBACK, &frame(number)).unwrap();
             }
+
             keeper.stop_receiving().unwrap();
             for number in 3..6 {
                 sender.send(LOOPBACK, &frame(number)).unwrap();
             }
+
             assert_eq!(queued(&keeper), [0, 1, 2]);
         };
+
         thread::spawn(work).join().unwrap();
     }
 }

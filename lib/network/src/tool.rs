@@ -13,10 +13,12 @@ pub(crate) fn run(program: &str, arguments: &[&str], input: &str) -> io::Result<
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .process_group(0);
+
     let mut tool = tool.spawn()?;
     if let Some(mut stdin) = tool.stdin.take() {
         // A write error means that the tool exited early; its output reports why.
         let _ = stdin.write_all(input.as_bytes());
     }
+
     tool.wait_with_output()
 }

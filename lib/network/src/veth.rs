@@ -103,6 +103,7 @@ impl NodeNetwork {
         for step in plan_pair(spec, host.as_ref(), inside.find(CONTAINER_END).await?.as_ref())? {
             self.apply_pair_step(spec, container, &name, &step).await?;
         }
+
         self.configure_inside(spec, &inside).await?;
         self.veth_changes.send_replace(());
         Ok(())
@@ -161,6 +162,7 @@ impl NodeNetwork {
             .mtu(self.mtu())
             .setns_by_fd(container.raw())
             .build();
+
         let message = LinkVeth::new(name, CONTAINER_END)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(inner)))
             .mtu(self.mtu())
@@ -183,6 +185,7 @@ impl NodeNetwork {
         if let Some(floating_ip) = spec.floating_ip {
             inside.add_address(&link, floating_ip.into()).await?;
         }
+
         inside.bring_up(CONTAINER_END).await?;
         inside.add_default_route(overlay.addr(), spec.floating_ip).await
     }
@@ -204,11 +207,13 @@ fn apply_container_sysctls() {
     set_sysctl("net/ipv6/conf/default/disable_ipv6", "1");
     // Let any user bind any port: the namespace isn't shared with anyone this could harm.
     set_sysctl("net/ipv4/ip_unprivileged_port_start", "0");
+
     // ARP requests come from the task's own address, even for a packet from its floating IP.
     set_sysctl("net/ipv4/conf/default/arp_announce", "2");
     // A server that replaces its `SO_REUSEPORT` listener, as Caddy does on a reload, keeps the
     // queued connections.
     set_sysctl("net/ipv4/tcp_migrate_req", "1");
+
     // CRIU can't save MPTCP sockets. Go's listeners try MPTCP first since 1.24, and fall back to
     // TCP if it is off.
     set_sysctl("net/mptcp/enabled", "0");
@@ -244,11 +249,13 @@ mod tests {
             assert_eq!(plan_pair(&spec, host.as_ref(), container.as_ref()).unwrap(), want);
         };
         use PairStep::{Create, Delete, SetAlias};
+
         check(None, None, &[Create, SetAlias]);
         check(Some(link(Some("redis-0@3"))), Some(link(None)), &[]);
         check(Some(link(None)), Some(link(None)), &[SetAlias]);
         check(Some(link(Some("redis-0@3"))), None, &[Delete, Create, SetAlias]);
         check(Some(link(None)), None, &[Delete, Create, SetAlias]);
+
         let taken = plan_pair(&spec, Some(&link(Some("web-7@1"))), None).unwrap_err();
         assert!(
             taken.to_string().ends_with("belongs to instance web-7@1, not to redis-0@3"),

@@ -49,6 +49,7 @@ pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<T
     if link.tunnel != Some(settings) {
         return [TunnelStep::Delete].into_iter().chain(fresh).collect();
     }
+
     let needed = [
         (link.mtu != want.mtu, TunnelStep::SetMtu),
         (link.controller != Some(bridge), TunnelStep::Attach),
@@ -107,6 +108,7 @@ mod tests {
             TunnelSpec { vni: 88, port: 4789, local: Ipv4Addr::new(10, 77, 0, 11), mtu: 1450 };
         let tunnel =
             VxlanSettings { vni: 88, port: 4789, local: Some(want.local), learning: false };
+
         let link = Link {
             index: 7,
             has_carrier: true,
@@ -119,14 +121,17 @@ mod tests {
             alias: None,
             tunnel: Some(tunnel),
         };
+
         let check = |have: Option<&Link>, steps: &[TunnelStep]| {
             assert_eq!(plan_tunnel(&want, have, 3), steps, "{have:?}");
         };
         use TunnelStep::{Attach, Create, Delete, SetMtu, Up};
+
         check(None, &[Create, SetMtu, Attach, Up]);
         check(Some(&link), &[]);
         check(Some(&Link { controller: None, ..link.clone() }), &[Attach]);
         check(Some(&Link { up: false, mtu: 1500, ..link.clone() }), &[SetMtu, Up]);
+
         let again = [Delete, Create, SetMtu, Attach, Up];
         for other in [
             VxlanSettings { vni: 89, ..tunnel },
@@ -136,6 +141,7 @@ mod tests {
         ] {
             check(Some(&Link { tunnel: Some(other), ..link.clone() }), &again);
         }
+
         check(Some(&Link { tunnel: None, ..link.clone() }), &again);
     }
 }

@@ -52,10 +52,12 @@ impl VirtualSwitch {
         if inside.find(MACHINE_END).await?.is_none() {
             self.replace_cable(port, machine, address).await?;
         }
+
         self.join(port).await?;
         inside.bring_up("lo").await?;
         let end = inside.get(MACHINE_END).await?;
         inside.add_address(&end, address).await?;
+
         inside.bring_up(MACHINE_END).await
     }
 

@@ -114,6 +114,7 @@ impl UntrustedClients {
             tracing::debug!(%address, "dropping a connection: too many unauthenticated clients");
             task.abort();
         }
+
         self.0.push_back((from, tokio::spawn(serve).abort_handle()));
     }
 }
@@ -139,6 +140,7 @@ async fn handshake_and_dispatch(
             }
         }
     };
+
     match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(stream)) => queues.dispatch(stream).await,
         Ok(Err(error)) => tracing::debug!("TLS handshake failed: {error}"),
@@ -170,6 +172,7 @@ mod tests {
             let _open = connection;
             std::future::pending().await
         });
+
         let mut flood = |host: u8| {
             let from = IpAddr::from([127, 0, 0, host]);
             for _ in 0..=HANDSHAKES_PER_ADDRESS {
@@ -182,9 +185,11 @@ mod tests {
             timeout(HANDSHAKE_TIMEOUT, closed).await.is_ok(),
             "the oldest handshake must be evicted"
         );
+
         for host in 1..32 {
             flood(host);
         }
+
         assert_eq!(flood(32), (HANDSHAKES_MAX, true));
     }
 }

@@ -191,6 +191,7 @@ impl Authority {
         {
             return Err(AuthorityError::Malformed);
         }
+
         let root = crate::tls::certificate_pem(root.contents());
         Ok(Authority { issuer: Issuer::from_ca_cert_pem(&root, key)?, root })
     }
@@ -220,9 +221,11 @@ impl CertificateSubject {
             names.push(SanType::DnsName(SERVER_NAME.try_into()?));
             names.push(SanType::DnsName(self.name().try_into()?));
         }
+
         if matches!(self.peer, Peer::Node(_)) {
             names.push(SanType::DnsName(crate::tls::NODE_SERVER_NAME.try_into()?));
         }
+
         names.extend(self.addresses.iter().copied().map(SanType::IpAddress));
         Ok(names)
     }
@@ -308,10 +311,12 @@ fn params(name: &str) -> CertificateParams {
     params.not_after = rcgen::date_time_ymd(2120, 1, 1);
     params.distinguished_name.push(DnType::CommonName, name);
     params.use_authority_key_identifier_extension = true;
+
     // The default derives from the key, which a renewal keeps.
     let random = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new());
     params.serial_number =
         random.ok().map(|random| rcgen::SerialNumber::from_slice(&random.expose()));
+
     params
 }
 

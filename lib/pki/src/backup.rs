@@ -72,6 +72,7 @@ impl ClusterKey {
         let head = [MAGIC, &header, b"\n"].concat();
         let nonce: [u8; NONCE_LEN] =
             generate(&SystemRandom::new()).map_err(|_| BackupError::Encrypt)?.expose();
+
         cipher
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
@@ -79,6 +80,7 @@ impl ClusterKey {
                 &mut contents,
             )
             .map_err(|_| BackupError::Encrypt)?;
+
         Ok([&head[..], &nonce, &contents].concat())
     }
 
@@ -94,6 +96,7 @@ impl ClusterKey {
         let header: Header = serde_json::from_slice(line).map_err(|_| BackupError::NotABackup)?;
         let found = self.backup_keys().find(|(id, _)| *id == header.key_id);
         let (_, cipher) = found.ok_or(BackupError::WrongKey(header.summary.cluster))?;
+
         let (head, rest) = file.split_at_mut(MAGIC.len() + line.len());
         let (nonce, sealed) = rest.split_first_chunk_mut().ok_or(BackupError::Damaged)?;
         let opened =
@@ -130,12 +133,14 @@ mod tests {
         };
         let file = key.seal_backup(summary.clone(), b"password".to_vec()).unwrap();
         assert!(!file.windows(8).any(|part| part == b"password"));
+
         let rotated = key.rotated().unwrap();
         let other = ClusterKey::generate().unwrap();
         let newer = rotated.seal_backup(summary.clone(), Vec::new()).unwrap();
         assert_eq!(key.open_backup(&mut newer.clone()), Err(BackupError::WrongKey(cluster)));
         assert_eq!(rotated.open_backup(&mut file.clone()), Ok((summary, &b"password"[..])));
         assert_eq!(other.open_backup(&mut file.clone()), Err(BackupError::WrongKey(cluster)));
+
         for at in 0..file.len() {
             let mut flipped = file.clone();
             flipped[at] ^= 1;

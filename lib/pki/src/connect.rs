@@ -143,6 +143,7 @@ async fn connect(
         .connect(name, BufReader::with_capacity(1, tcp))
         .await?;
     let connection = Connection::new(tls.into(), changes);
+
     match connection.peer().as_ref().map(|certificate| &certificate.peer) {
         Ok(peer) if expected.matches(peer) => Ok(TokioIo::new(connection)),
         Ok(peer) => Err(refused(&format!("the server at {address} is {peer}, not {expected}"))),

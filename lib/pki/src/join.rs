@@ -105,6 +105,7 @@ mod tests {
         assert_eq!((parsed.schedulers(), parsed.secret()), (token.schedulers(), token.secret()));
         parsed.credentials().unwrap();
         assert!((0..text.len()).all(|at| text[..at].parse::<JoinToken>().is_err()));
+
         assert!(!format!("{parsed:?}").contains("secret"));
     }
 }

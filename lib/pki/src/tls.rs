@@ -58,6 +58,7 @@ impl std::str::FromStr for Peer {
             .strip_prefix("dray://")
             .and_then(|rest| rest.split_once('/'))
             .ok_or_else(unknown)?;
+
         match kind {
             "scheduler" => name.parse().map(Peer::Scheduler).map_err(|_| unknown()),
             "node" => name.parse().map(Peer::Node).map_err(|_| unknown()),
@@ -137,6 +138,7 @@ impl Certificate {
                 GeneralName::URI(uri) if uri.starts_with("dray://") => Some(*uri),
                 _ => None,
             });
+
         let issuer = certificate.issuer().iter_common_name().find_map(|name| name.as_str().ok());
         let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000);
         Ok(Certificate {
@@ -162,6 +164,7 @@ pub fn install_crypto() {
     provider
         .cipher_suites
         .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+
     // Fails only if a provider is already installed, which is harmless.
     let _ = provider.install_default();
 }
@@ -181,6 +184,7 @@ mod tests {
         for text in ["dray://scheduler/2", "dray://node/node-1", "dray://user/admin"] {
             assert_eq!(text.parse::<Peer>().unwrap().to_string(), text);
         }
+
         for text in [
             "",
             "dray://node/",

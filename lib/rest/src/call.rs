@@ -42,6 +42,7 @@ impl Call {
         head.method = Method::POST;
         head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         head.headers.remove(header::CONTENT_LENGTH);
+
         let frames = stream::iter([Ok(first)]).chain(rest.map(|message| frame(&message?)));
         let Ok(response) = grpc.oneshot(Request::from_parts(head, Body::from_stream(frames))).await;
         if let Some(status) =
@@ -49,6 +50,7 @@ impl Call {
         {
             return Err(Error::of_call(route, &status));
         }
+
         let code = response.status();
         let decoder = DynamicDecoder(route.call.output());
         let messages =

@@ -36,6 +36,7 @@ pub fn dir() -> Result<PathBuf, String> {
     if dir.join(INDEX).exists() {
         return Ok(dir);
     }
+
     Err(format!(
         "the web console isn't installed in {}; in a source tree, run `make console`",
         dir.display()
@@ -57,6 +58,7 @@ async fn serve(request: Request) -> Result<Response, (StatusCode, String)> {
     let (name, content_type) = file_of(request.uri().path()).ok_or_else(not_found)?;
     let dir = dir().map_err(|message| (StatusCode::NOT_FOUND, message))?;
     let bytes = read(&dir, name).await.map_err(|_| not_found())?;
+
     // The other files have a hash in their names.
     let cache = if name == INDEX { "no-cache" } else { "max-age=31536000, immutable" };
     let headers = [
@@ -106,6 +108,7 @@ mod tests {
         let name = |path| super::file_of(path).map(|(name, _)| name);
         assert_eq!(name("/ui/tasks/db-0.shop"), Some("index.html"));
         assert_eq!(name("/ui/assets/main-X7.js"), Some("main-X7.js"));
+
         for path in [
             "/ui/assets/../a.js",
             "/ui/assets//etc/a.js",

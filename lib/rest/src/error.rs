@@ -56,20 +56,24 @@ impl Error {
         let mut message = status.message().to_owned();
         let mut details = Vec::new();
         let mut fields = Vec::new();
+
         if let Some(info) = status.get_details_error_info() {
             let kind = "type.googleapis.com/google.rpc.ErrorInfo";
             details.push(json!({ "@type": kind, "reason": info.reason, "domain": info.domain }));
         }
+
         for violation in status::violations(status) {
             let field = rename(&violation.field);
             message = message.replace(&format!("{}:", violation.field), &format!("{field}:"));
             fields.push(json!({ "field": field, "description": violation.problem }));
         }
+
         if !fields.is_empty() {
             details.push(
                 json!({ "@type": "type.googleapis.com/google.rpc.BadRequest", "fieldViolations": fields }),
             );
         }
+
         let name = translate(status.code()).1;
         let error = json!({ "code": http.as_u16(), "status": name, "message": message, "details": details });
         let header =
@@ -118,5 +122,6 @@ fn translate(code: Code) -> (StatusCode, &'static str) {
         Code::DataLoss => (500, "DATA_LOSS"),
         Code::Unauthenticated => (401, "UNAUTHENTICATED"),
     };
+
     (StatusCode::from_u16(http).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), name)
 }

@@ -76,6 +76,7 @@ async fn serve(grpc: Routes, request: Request) -> Result<Response, Error> {
         let Ok(response) = grpc.oneshot(request).await;
         return Ok(response.map(Body::new));
     }
+
     match SCHEMAS.iter().find(|(path, _)| *path == request.uri().path()) {
         Some((_, schema)) if request.method() == Method::GET => {
             Ok(([(header::CONTENT_TYPE, JSON)], *schema).into_response())
@@ -95,11 +96,13 @@ async fn transcode(grpc: Routes, request: Request) -> Result<Response, Error> {
     let (first, rest) = request::read(route, captures, &head, body).await?;
     let form = response::Form::choose(route, &head.headers);
     let call = Call { grpc, route, head };
+
     // A browser opens at most six HTTP/1.1 connections to a server, but many more WebSockets.
     let wants_socket =
         request::text(&call.head.headers, header::UPGRADE).eq_ignore_ascii_case("websocket");
     if route.input == Input::WebSocket || (wants_socket && route.call.is_server_streaming()) {
         return websocket::serve(call, first).await;
     }
+
     form.respond(route, call.start(first, rest).await?).await
 }

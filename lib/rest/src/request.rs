@@ -33,6 +33,7 @@ pub(crate) fn check_origin(request: &Request) -> Result<(), Error> {
         .uri()
         .authority()
         .map_or_else(|| text(request.headers(), header::HOST), |host| host.as_str());
+
     match origin.to_str().unwrap_or_default().split_once("://") {
         Some((_, host)) if host.eq_ignore_ascii_case(own) => Ok(()),
         _ => Err(Reason::PermissionDenied
@@ -61,6 +62,7 @@ pub(crate) async fn read(
         let rest = chunks(body, head.version).map_ok(|bytes| route.chunk(bytes));
         return Ok((frame(&route.request(&path, query, "")?)?, rest.boxed()));
     }
+
     let text = read_text(body, head.version, &content_type).await?;
     if text.is_empty() {
         return Ok((frame(&route.request(&path, query, "")?)?, stream::empty().boxed()));
@@ -84,12 +86,14 @@ fn content_type(headers: &HeaderMap) -> Result<String, Error> {
         .unwrap_or_default()
         .trim()
         .to_ascii_lowercase();
+
     if name.starts_with("multipart/")
         || !matches!(text(headers, header::CONTENT_ENCODING), "" | "identity")
     {
         let message = "a multipart or encoded body is not supported; send the content itself";
         return Err(Error::http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
+
     Ok(name)
 }
 
@@ -101,6 +105,7 @@ async fn read_text(body: Body, version: Version, content_type: &str) -> Result<S
         let message = format!("unsupported Content-Type; use {JSON} or application/yaml");
         return Err(Error::http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
+
     let too_slow = |_| {
         Error::http(
             StatusCode::REQUEST_TIMEOUT,
@@ -122,6 +127,7 @@ async fn read_bytes(body: Body, version: Version) -> Result<Vec<u8>, Error> {
     if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
         return Err(too_large());
     }
+
     let mut chunks = pin!(chunks(body, version));
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.try_next().await? {
@@ -130,6 +136,7 @@ async fn read_bytes(body: Body, version: Version) -> Result<Vec<u8>, Error> {
         }
         bytes.extend_from_slice(&chunk);
     }
+
     Ok(bytes)
 }
 
@@ -154,6 +161,7 @@ fn chunks(body: Body, version: Version) -> impl Stream<Item = Result<Bytes, Stat
                 return Ok(Some((bytes, body)));
             }
         }
+
         // hyper ends a body without an error if the client resets the stream with `NO_ERROR`.
         if version == Version::HTTP_2 && !body.is_end_stream() {
             Err(broken_request())

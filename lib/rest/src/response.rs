@@ -56,6 +56,7 @@ impl Form {
             Form::Lines => (LINES, lines(all)),
             Form::Download => (if route.has_text() { TEXT } else { BYTES }, download(all)),
         };
+
         // Containers write the content, so a browser must not take it for a page of this origin.
         Ok((
             [(header::CONTENT_TYPE, content_type), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")],

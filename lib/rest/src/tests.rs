@@ -36,6 +36,7 @@ where
             handler(first, request).await.map(tonic::Response::new)
         }
     });
+
     let serve = |request: Request| async {
         tonic::server::Grpc::new(tonic_prost::ProstCodec::<O, I>::default())
             .streaming(service, request)
@@ -119,6 +120,7 @@ async fn invalid_requests_are_refused() {
         format!("{text}a{i}: &a{i} [*a{0}, *a{0}]\n", i - 1)
     });
     let large = " ".repeat((4 << 20) + 1);
+
     for (line, body, code, field) in [
         ("GET /v1/nothing", "", 404, None),
         ("POST /v1/tasks/t", "", 405, None),
@@ -147,6 +149,7 @@ async fn invalid_requests_are_refused() {
             response.headers().get("allow").is_some_and(|allow| allow == "GET"),
             code == 405
         );
+
         let error = &value(response).await["error"];
         assert_eq!(error["code"], code);
         assert_eq!(
@@ -155,6 +158,7 @@ async fn invalid_requests_are_refused() {
             "{line}: {error}"
         );
     }
+
     assert_eq!(send(&router, "GET /v1/tasks/t origin:https://dray:7000", "").await.status(), 200);
     assert_eq!(send(&router, "GET /openapi.json", "").await.status(), 200);
 }
@@ -182,6 +186,7 @@ async fn handlers_see_the_caller_and_their_errors_are_translated() {
     });
     let mut request = request("GET /v1/tasks", "");
     request.extensions_mut().insert("alice");
+
     let fields = json!([{ "field": "pageSize", "description": "alice" }]);
     let details = json!([
         { "@type": "type.googleapis.com/google.rpc.ErrorInfo", "reason": "INVALID_FIELD", "domain": "dray" },
@@ -218,6 +223,7 @@ async fn errors_in_streams_are_never_lost() {
     assert!(
         send(&router, "GET /v1/tasks/late:logs", "").await.into_body().collect().await.is_err()
     );
+
     let lines =
         text(send(&router, "GET /v1/tasks/late:logs accept:application/x-ndjson", "").await).await;
     let lines: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -240,6 +246,7 @@ async fn a_broken_upload_is_an_error_for_the_handler() {
         value(send(&router, line, upload(Ok("b"))).await).await,
         json!({ "warnings": ["2"] })
     );
+
     assert_eq!(send(&router, line, upload(Err(Status::cancelled("")))).await.status(), 409);
 }
 
@@ -254,11 +261,13 @@ async fn connect(router: axum::Router, head: &str, until: &str) -> DuplexStream 
             .with_upgrades()
             .await
     });
+
     client.write_all(format!("{head}\r\n\r\n").as_bytes()).await.unwrap();
     let mut response = Vec::new();
     while !response.ends_with(until.as_bytes()) {
         response.push(client.read_u8().await.unwrap());
     }
+
     client
 }
 
@@ -271,6 +280,7 @@ async fn lines_are_flushed_and_a_dropped_connection_cancels_the_call() {
         sender.send(reply).unwrap();
         async { Ok(stream::poll_fn(move |context| replies.poll_recv(context)).boxed()) }
     });
+
     let test = async {
         drop(connect(router, "GET /v1/tasks:watch HTTP/1.1", "{\"index\":7}\n").await);
         receiver.recv().await.unwrap().closed().await;
@@ -282,6 +292,7 @@ async fn lines_are_flushed_and_a_dropped_connection_cancels_the_call() {
 /// replies.
 async fn converse(messages: &[(u8, &str)]) -> Vec<(u8, Vec<u8>)> {
     use wire::{exec_request::Message as In, exec_response::Message as Out};
+
     let router = gateway(|_: wire::ExecRequest, rest| async {
         let echoes = rest.into_inner().map_ok(|next| match next.message {
             Some(In::Stdin(bytes)) => Out::Stdout(bytes),
@@ -289,6 +300,7 @@ async fn converse(messages: &[(u8, &str)]) -> Vec<(u8, Vec<u8>)> {
         });
         Ok(echoes.map_ok(|message| wire::ExecResponse { message: Some(message) }).boxed())
     });
+
     let head = "GET /v1/tasks/t:exec?command=cat HTTP/1.1\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
                 sec-websocket-version: 13\r\nsec-websocket-key: a2V5";
     let mut socket = connect(router, head, "\r\n\r\n").await;
@@ -296,6 +308,7 @@ async fn converse(messages: &[(u8, &str)]) -> Vec<(u8, Vec<u8>)> {
         let header = [0x80 | opcode, 0x80 | u8::try_from(text.len()).unwrap(), 0, 0, 0, 0];
         socket.write_all(&[&header, text.as_bytes()].concat()).await.unwrap();
     }
+
     let mut replies: Vec<(u8, Vec<u8>)> = Vec::new();
     while replies.last().is_none_or(|(opcode, _)| *opcode != 8) {
         let opcode = socket.read_u8().await.unwrap() & 0xf;
@@ -305,6 +318,7 @@ async fn converse(messages: &[(u8, &str)]) -> Vec<(u8, Vec<u8>)> {
         socket.read_exact(&mut payload).await.unwrap();
         replies.push((opcode, payload));
     }
+
     replies
 }
 

@@ -40,6 +40,7 @@ pub(crate) async fn serve(mut call: Call, first: Frame) -> Result<Response, Erro
             Error::http(StatusCode::UPGRADE_REQUIRED, message)
                 .with_header(header::UPGRADE, "websocket")
         })?;
+
     let route = call.route;
     let (sender, receiver) = mpsc::channel(1);
     let rest = stream::try_unfold(receiver, |mut receiver| async {
@@ -48,6 +49,7 @@ pub(crate) async fn serve(mut call: Call, first: Frame) -> Result<Response, Erro
     });
     let rest =
         if route.call.is_client_streaming() { rest.boxed() } else { stream::empty().boxed() };
+
     // The subprotocols may have a token, which only the server in front of this crate needs.
     call.head.headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
     let responses = call.start(first, rest).await?;
@@ -66,6 +68,7 @@ async fn relay(socket: WebSocket, route: &Route, sender: Sender, responses: Resp
         result = receive(&mut source, route, sender) => result,
         result = send(&mut sink, responses) => result,
     };
+
     // Closing a socket with unread input would reset the connection, and the client could lose the
     // last messages.
     let drain = async { while let Some(Ok(_)) = source.next().await {} };
@@ -93,9 +96,11 @@ async fn receive(
             Message::Ping(_) | Message::Pong(_) => continue,
             Message::Close(_) => break,
         };
+
         // A handler that has stopped reading may still have something to say.
         let _ = sender.send(next).await;
     }
+
     Ok(())
 }
 

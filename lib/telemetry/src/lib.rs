@@ -26,12 +26,14 @@ pub fn install(default_filter: &str) {
     let (journal, error) =
         journal.transpose().map_or_else(|error| (None, Some(error)), |layer| (layer, None));
     let journal = journal.map(|layer| layer.with_field_prefix(Some("DRAY".into())));
+
     // A write error, such as a full disk, would be reported to stderr too, which would panic.
     let text = fmt::layer()
         .with_writer(stderr)
         .with_ansi(stderr().is_terminal())
         .log_internal_errors(false)
         .with_span_events(fmt::format::FmtSpan::CLOSE);
+
     tracing_subscriber::registry()
         .with(filter)
         .with(journal.is_none().then_some(text))

@@ -44,27 +44,32 @@ impl Scrape {
             "When the daemon's certificate expires",
             certificate_expires_ms.map(seconds),
         );
+
         let process = procfs::process::Process::myself().ok();
         let stat = process.as_ref().and_then(|process| process.stat().ok());
         let cpu = stat
             .as_ref()
             .map(|stat| (stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64);
         scrape.add("process_cpu_seconds_total", "CPU time of the daemon", cpu);
+
         let resident = stat.map(|stat| stat.rss * procfs::page_size());
         scrape.add("process_resident_memory_bytes", "Resident memory of the daemon", resident);
         let open = process.and_then(|process| process.fd_count().ok());
         scrape.add("process_open_fds", "Open file descriptors of the daemon", open);
+
         scrape.add(
             "process_max_fds",
             "Limit of the daemon's file descriptors",
             getrlimit(Resource::Nofile).current,
         );
+
         let started = crate::STARTED.duration_since(UNIX_EPOCH).ok();
         scrape.add(
             "process_start_time_seconds",
             "When the daemon started",
             started.map(|at| at.as_secs_f64()),
         );
+
         scrape
     }
 
@@ -184,6 +189,7 @@ impl Collector for Column {
                 }
             }
         }
+
         Ok(())
     }
 }

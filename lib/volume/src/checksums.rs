@@ -91,11 +91,13 @@ impl SentChecksums {
             let continued =
                 self.partial.filter(|(last_end, _)| *last_end == at).map(|(_, sum)| sum);
             let before = if at == part_start { Some(0) } else { continued };
+
             let here =
                 data.map(|data| &data[to_usize(at - range.start)..to_usize(end - range.start)]);
             let sum = before.map(|sum| here.map_or(sum, |here| self.key.chain(sum, at, here)));
             self.sums[to_usize(part)] = sum.filter(|_| end == part_end).unwrap_or(UNKNOWN);
             self.partial = sum.map(|sum| (end, sum));
+
             at = end;
         }
     }
@@ -179,6 +181,7 @@ mod tests {
             let mut sent = SentChecksums::default();
             sent.resize(SIZE);
             sent.sums = checksum_chunks(&image(content), path, SIZE, 4096, &sent.key).unwrap();
+
             let same = sent.matching_ranges(&image(&base), path, SIZE).unwrap();
             let differs = |at: &u64| !same.iter().any(|part| part.contains(at));
             let found: Vec<_> =
@@ -204,6 +207,7 @@ mod tests {
         ] {
             sent.update(record);
         }
+
         let mut expected = [0; 4];
         add(&sent.key, &mut expected, 16384, 20480, ones);
         assert_eq!(sent.sums[..6], [UNKNOWN, expected[1], expected[2], 0, UNKNOWN, 0]);

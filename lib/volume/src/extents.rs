@@ -60,10 +60,12 @@ impl<'a> Extents<'a> {
         else {
             return Ok(None);
         };
+
         let run = run.start..run.end.min(self.size_bytes);
         if run.start >= self.content.end {
             self.content = self.find_content(run.start)?;
         }
+
         let extent = first_extent(run, &self.content);
         self.offset = extent.range().end;
         Ok(Some(extent))
@@ -76,11 +78,13 @@ impl<'a> Extents<'a> {
             Err(Errno::NXIO) => return Ok(self.size_bytes..self.size_bytes),
             result => result?,
         };
+
         let end = match seek(self.image, SeekFrom::Hole(start)) {
             // The data was just punched out.
             Err(Errno::NXIO) => self.size_bytes,
             result => result?,
         };
+
         // The underlying file system may have smaller blocks than the volume.
         Ok(start / BLOCK_BYTES * BLOCK_BYTES..end.next_multiple_of(BLOCK_BYTES))
     }
@@ -107,11 +111,13 @@ mod tests {
     #[test]
     fn splits_data_and_holes() {
         const MIB: u64 = 1 << 20;
+
         let file = tempfile::tempfile().unwrap();
         file.set_len(16 * MIB).unwrap();
         for offset in [MIB, 4 * MIB, 5 * MIB] {
             file.write_all_at(&[1; 1 << 20], offset).unwrap();
         }
+
         let extents = |ranges: &[Range<u64>]| {
             let mut blocks = BlockSet::default();
             for range in ranges.iter() {
@@ -120,7 +126,9 @@ mod tests {
             let mut extents = Extents::new(&file, 16 * MIB);
             std::iter::from_fn(|| extents.next(&blocks).unwrap()).collect::<Vec<_>>()
         };
+
         use Extent::{Data, Hole};
+
         for (ranges, expected) in [
             (vec![], vec![]),
             (vec![0..4096, 8192..12288], vec![Hole(0..4096), Hole(8192..12288)]),

@@ -97,6 +97,7 @@ pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     if image.exists() {
         return Err(CreateError::Exists { image: image.to_owned() });
     }
+
     let mut new = image.as_os_str().to_owned();
     new.push(".new");
     let new = PathBuf::from(new);
@@ -104,11 +105,13 @@ pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     format_ext4(&new, size_bytes)?;
     make_root_writable(&new)?;
     file.sync_all().map_err(failed("sync", &new))?;
+
     // Never overwrite a volume that was created in the meantime.
     match renameat_with(CWD, &new, CWD, image, RenameFlags::NOREPLACE) {
         Err(Errno::EXIST) => return Err(CreateError::Exists { image: image.to_owned() }),
         result => result.map_err(failed("rename the new image to", image))?,
     }
+
     Ok(sync_parent(image)?)
 }
 
@@ -137,11 +140,13 @@ pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
     let mut superblock = [0; 1024];
     let file = File::open(image).map_err(failed("open", image))?;
     file.read_exact_at(&mut superblock, 1024).map_err(failed("read", image))?;
+
     let (words, _) = superblock.as_chunks::<4>();
     let word = |offset: usize| u64::from(u32::from_le_bytes(words[offset / 4]));
     let blocks = |low, high| word(low) | (word(high) << 32);
     let size_bytes = blocks(0x4, 0x150).saturating_sub(word(0x248)).saturating_mul(BLOCK_BYTES);
     let free_bytes = blocks(0xc, 0x158).saturating_mul(BLOCK_BYTES);
+
     Ok(FilesystemUsage {
         size_bytes,
         used_bytes: size_bytes.saturating_sub(free_bytes),
@@ -164,9 +169,11 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     if size_bytes < present {
         return Err(GrowError::Shrink { image: image.to_owned(), size_bytes: present });
     }
+
     file.set_len(size_bytes).map_err(failed("extend", image))?;
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
     device.refresh_capacity()?;
+
     let resized = resize_mounted(&device, image, size_bytes);
     if resized.is_err() {
         // The file system is unchanged, so restore the image's length, which defines the volume's
@@ -174,6 +181,7 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
         file.set_len(present).map_err(failed("truncate", image))?;
         device.refresh_capacity()?;
     }
+
     resized
 }
 
@@ -199,6 +207,7 @@ pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     let file = OpenOptions::new().write(true).open(image).map_err(failed("open", image))?;
     let present = file.metadata().map_err(failed("stat", image))?.len();
     file.set_len(size_bytes).map_err(failed("extend", image))?;
+
     // In repair mode e2fsck insists on creating `lost+found`, and fails if no inode or block is
     // free. So repair only if a read-only check finds errors; exit code 1 means they were fixed.
     // resize2fs needs `-f` because a read-only check isn't recorded.
@@ -209,6 +218,7 @@ pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
         file.set_len(present).map_err(failed("truncate", image))?;
         return done;
     }
+
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
     Ok(remove_lost_and_found(&mount_detached(&device, image, Provisioning::Thin)?, image)?)
 }
@@ -224,6 +234,7 @@ fn run(
     if output.status.code().is_some_and(|code| code <= max_exit_code) {
         return Ok(());
     }
+
     let message =
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
     Err(GrowError::Tool { program, image: image.to_owned(), message })
@@ -238,9 +249,11 @@ pub(crate) fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, V
         }
         Ok(()) | Err(_) => {}
     }
+
     let open = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
     let file = open.map_err(failed("create", path))?;
     file.set_len(size_bytes).map_err(failed("extend", path))?;
+
     Ok(file)
 }
 

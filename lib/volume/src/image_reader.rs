@@ -68,11 +68,13 @@ impl<'a> ImageReader<'a> {
             drop_page_cache(self.image, self.path, NonZeroU64::new(self.offset))?;
             self.cached = 0;
         }
+
         self.read_ahead(blocks)?;
         let Some(extent) = self.ahead.pop_front() else { return Ok(None) };
         let range = extent.range();
         self.offset = range.end;
         self.cached += extent.data_bytes();
+
         match extent {
             Extent::Data(_) => {
                 let data = &mut self.buffer[..to_usize(extent.data_bytes())];
@@ -98,6 +100,7 @@ impl<'a> ImageReader<'a> {
             }
             self.ahead.push_back(extent);
         }
+
         Ok(())
     }
 }

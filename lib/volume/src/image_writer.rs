@@ -85,9 +85,11 @@ impl ImageWriter {
             fallocate(&self.image, mode, offset, bytes)
                 .map_err(failed("punch a hole in", &self.path))?;
         }
+
         if self.cached > CACHED_BYTES_MAX {
             self.write_back()?;
         }
+
         Ok(())
     }
 

@@ -150,6 +150,7 @@ impl LoopDevice {
                 Err(cause) => return Err(failed("query the backing file of", &device.path)(cause)),
             }
         }
+
         Ok(None)
     }
 
@@ -201,6 +202,7 @@ impl LoopDevice {
             let number = device_number(name)?;
             Ok((open_node(name, number, options)?, makedev(number.0, number.1)))
         };
+
         match open() {
             Ok((file, number)) => Ok(Some(Self { file, path, number })),
             Err(cause) if is_gone(&cause) => Ok(None),

@@ -91,6 +91,7 @@ impl Provisioning {
             rustix::fs::fstat(&file).map_err(failed("stat", image))?.st_blocks.unsigned_abs() * 512;
         let needed = size_bytes.saturating_sub(taken);
         let free = (disk.f_bavail * disk.f_frsize).saturating_sub(reserve_bytes);
+
         if needed > free {
             let mib = (needed - free).div_ceil(1 << 20);
             let text = format!(
@@ -102,6 +103,7 @@ impl Provisioning {
                 text,
             )));
         }
+
         fallocate(file, FallocateFlags::KEEP_SIZE, 0, size_bytes)
             .map_err(failed("preallocate", image))
     }
@@ -147,9 +149,11 @@ pub fn mount_device(
         Some(_) => return Err(MountError::Occupied { dir: dir.to_owned() }),
         None => {}
     }
+
     provisioning.allocate(image, image.metadata().map_err(failed("stat", image))?.len())?;
     device.refresh_capacity()?;
     device.drop_cache()?;
+
     let volume = mount_detached(device, image, provisioning)?;
     move_mount(
         &volume,
@@ -159,6 +163,7 @@ pub fn mount_device(
         MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH,
     )
     .map_err(failed("mount a volume at", dir))?;
+
     Ok(())
 }
 
@@ -179,6 +184,7 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
             }
             Err(error) => return Err(error),
         }
+
         // Unmounting flushes nothing while another mount namespace still has the file system, and
         // the image is about to be read. Ignore errors, because a failed file system must still be
         // unmounted.
@@ -189,6 +195,7 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
             Err(cause) => return Err(failed("unmount", dir)(cause).into()),
         }
     }
+
     Err(MountError::Busy { dir: dir.to_owned() })
 }
 
@@ -230,6 +237,7 @@ pub fn freeze(dir: &Path) -> Result<VolumeFreezeGuard, MountError> {
         Ok(()) | Err(Errno::BUSY) => locked.count += 1,
         Err(cause) => return Err(failed("freeze the volume at", dir)(cause).into()),
     }
+
     Ok(VolumeFreezeGuard {
         dir: dir.to_owned(),
         holders: Arc::clone(&holders),
@@ -362,12 +370,14 @@ pub(crate) fn detached(
     if let Some(source) = source {
         fsconfig_set_string(&context, "source", source)?;
     }
+
     for (name, value) in options {
         match value {
             Some(value) => fsconfig_set_string(&context, *name, *value)?,
             None => fsconfig_set_flag(&context, *name)?,
         }
     }
+
     fsconfig_create(&context)?;
     let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOSUID;
     fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)

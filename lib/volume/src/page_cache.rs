@@ -59,6 +59,7 @@ pub fn list_cached(
             cached.insert(path, ranges);
         }
     }
+
     Ok(cached)
 }
 
@@ -76,6 +77,7 @@ pub fn read_into_cache(
         if !may_read(BLOCK_BYTES) {
             break;
         }
+
         let Ok((file, metadata)) = open(&root, path, ResolveFlags::empty()) else { continue };
         // A shorter read costs about as much, and a listing has none.
         let least_bytes = metadata.len().min(PART_PAGES as u64 * BLOCK_BYTES);
@@ -87,6 +89,7 @@ pub fn read_into_cache(
                 if !may_read(least_bytes.max(bytes as u64)) {
                     return Ok(());
                 }
+
                 // Unlike readahead(2), this waits, so the task's own reads find a short queue.
                 if !matches!(sendfile(&sink, &file, Some(&mut offset), bytes), Ok(1..)) {
                     break;
@@ -94,6 +97,7 @@ pub fn read_into_cache(
             }
         }
     }
+
     Ok(())
 }
 
@@ -147,5 +151,6 @@ fn cached_ranges(
             }
         }
     }
+
     Ok(ranges)
 }

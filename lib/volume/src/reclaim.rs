@@ -47,6 +47,7 @@ fn shrink(image: &File) -> io::Result<()> {
             thread::sleep(STEP_INTERVAL);
         }
     }
+
     Ok(())
 }
 

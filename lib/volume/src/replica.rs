@@ -181,6 +181,7 @@ impl LocalReplica {
                 None => session.receiver.insert(replica.start_snapshot(session.next_round)?),
             };
             receiver.set_paced(replica.is_paced);
+
             let summary = receiver.apply(round)?;
             session.next_round += 1;
             Ok(ReceivedRound { summary, completes_snapshot: receiver.is_complete() })

@@ -49,6 +49,7 @@ impl ReplicaFiles {
             Err(Errno::WOULDBLOCK) => return Ok(None),
             result => result.map_err(failed("lock", dir))?,
         }
+
         let [image, arriving, undo, holes, decision] =
             ["image", "arriving", "undo", "holes", "decision"].map(|name| dir.join(name));
         Ok(Some(Self { lock, image, arriving, undo, holes, decision }))
@@ -118,6 +119,7 @@ impl ReplicaFiles {
                 .and_then(|file| file.sync_all())
                 .map_err(failed("sync", &self.holes))?;
         }
+
         symlink(record, &self.decision).map_err(failed("create", &self.decision))?;
         sync_parent(&self.decision)
     }
@@ -195,6 +197,7 @@ mod tests {
         for record in records.iter() {
             writer.write(*record).unwrap();
         }
+
         writer.finish(true).unwrap();
         stream
     }
@@ -205,6 +208,7 @@ mod tests {
         for (offset, byte) in parts.iter() {
             file.write_all_at(&[*byte; 8192], *offset).unwrap();
         }
+
         let mut content = vec![0; usize::try_from(size_bytes).unwrap()];
         file.read_exact_at(&mut content, 0).unwrap();
         content
@@ -231,6 +235,7 @@ mod tests {
             snapshot_stream(5 * MIB, &[data(0, &[2; 8192]), hole, data(4 * MIB, &[2; 8192])]);
         target.apply(&second[..]).unwrap();
         target.finish().unwrap();
+
         let record = files.new_commit_record_path().unwrap();
         let holes = target.holes();
         let prepare = || files.prepare(&holes, &record).unwrap();
@@ -238,6 +243,7 @@ mod tests {
             prepare();
             write_commit_record(&record).unwrap();
         };
+
         match crash {
             CrashPoint::Arriving => {}
             CrashPoint::Prepared => prepare(),
@@ -251,6 +257,7 @@ mod tests {
                 files.roll_forward().unwrap();
             }
         }
+
         drop(files);
         let files = ReplicaFiles::lock(place.path()).unwrap().unwrap();
         assert!(files.recover().unwrap());
@@ -259,6 +266,7 @@ mod tests {
                 && !files.needs_recovery().unwrap()
                 && !files.decision.is_symlink()
         );
+
         fs::read(&files.image).unwrap()
     }
 
@@ -269,6 +277,7 @@ mod tests {
         for crash in [CrashPoint::Arriving, CrashPoint::Logging, CrashPoint::Prepared] {
             assert!(image_after_crash(crash) == first, "{crash:?}");
         }
+
         for crash in [CrashPoint::Decided, CrashPoint::RolledForward] {
             assert!(image_after_crash(crash) == second, "{crash:?}");
         }

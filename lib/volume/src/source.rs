@@ -218,6 +218,7 @@ impl BlockSender {
             self.dirty =
                 baseline.compare(&self.image, size_bytes, |record| self.sent.update(record))?;
             self.unconfirmed = BlockSet::default();
+
             self.link = Some(Link { id, size_bytes, is_inherited: false });
         }
 
@@ -248,6 +249,7 @@ impl BlockSender {
             *replica.lock() =
                 LinkState { id: Some(link.id), diverged, stamp: FileStamp::of(&self.path) };
         }
+
         self.poisoned = true;
     }
 
@@ -334,22 +336,27 @@ impl BlockSender {
         if self.poisoned {
             return Err(SendError::Poisoned);
         }
+
         let size_bytes = self.collect(activity)?;
         self.poisoned = true;
         drop_page_cache(&self.image, &self.path, None)?;
+
         let mut out = RecordWriter::new(out);
         let start = StreamRecord::Start { round: self.rounds, size_bytes };
         self.sent.update(start);
         out.write(start).map_err(SendError::Send)?;
         self.send_extents(size_bytes, &mut out, should_continue)?;
+
         let complete = activity == Activity::Frozen;
         // Any process can thaw a file system, and the copy would then be torn.
         if complete && self.tracker.counters()?.sectors.written != self.collected_at.written {
             return Err(SendError::Modified { image: self.path.clone() });
         }
+
         let summary = out.finish(complete).map_err(SendError::Send)?;
         self.rounds += 1;
         self.poisoned = false;
+
         Ok(summary)
     }
 
@@ -384,9 +391,11 @@ impl BlockSender {
         if !self.tracks(open_volume(&self.dir)?.1) {
             return Err(SendError::OtherVolume { image: self.path.clone(), dir: self.dir.clone() });
         }
+
         let changes = self.tracker.take(activity)?;
         self.dirty.merge(&changes.blocks);
         self.collected_at = changes.counters;
+
         // Read the size last: if the image has grown since, writes to the new part are reported
         // later.
         Ok((self.size_bytes()?, changes.gap))
@@ -425,6 +434,7 @@ impl BlockSender {
             self.unconfirmed.insert(record.range().unwrap_or_default());
             out.write(record).map_err(SendError::Send)?;
         }
+
         self.dirty.remove(0..reader.offset());
         Ok(())
     }

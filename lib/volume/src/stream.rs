@@ -170,15 +170,18 @@ impl<R: Read> RecordReader<R> {
         let bytes = self.summary.stream_bytes;
         let mut header = [0; HEADER_BYTES];
         fill(&mut self.source, &mut header, bytes)?;
+
         let (numbers, sent) = decode_numbers(header);
         let length = if numbers[0] == DATA { data_length(numbers[2])? } else { 0 };
         let data = &mut self.buffer[..length];
         fill(&mut self.source, data, bytes)?;
+
         let computed = self.sums.of(&header, data);
         let record = StreamRecord::decode(numbers, data).ok_or(StreamError::Unknown { bytes })?;
         if computed != sent {
             return Err(StreamError::Checksum { bytes });
         }
+
         self.summary.count(record);
         Ok(record)
     }

@@ -94,6 +94,7 @@ pub(crate) fn attach(device: &File, image: &File) -> Result<()> {
         info: LoopInfo { flags, ..no_info() },
         _unused: [0; 8],
     };
+
     // SAFETY: LOOP_CONFIGURE reads a `loop_config`, which lives through the call.
     unsafe { ioctl(device, LOOP_CONFIGURE, (&raw mut config).cast()) }.map(drop)
 }
@@ -181,6 +182,7 @@ pub(crate) fn resident_pages(file: &File, pages: Range<usize>) -> io::Result<Vec
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
+
         libc::madvise(start, length, libc::MADV_DONTFORK);
         let result = if libc::mincore(start, length, resident.as_mut_ptr()) == 0 {
             Ok(resident)
@@ -188,6 +190,7 @@ pub(crate) fn resident_pages(file: &File, pages: Range<usize>) -> io::Result<Vec
             Err(io::Error::last_os_error())
         };
         libc::munmap(start, length);
+
         result
     }
 }

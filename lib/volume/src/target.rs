@@ -92,6 +92,7 @@ impl BlockReceiver {
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(ApplyError::Poisoned);
         }
+
         let mut records = RecordReader::new(round);
         self.start(records.next()?)?;
         self.complete = loop {
@@ -107,9 +108,11 @@ impl BlockReceiver {
         if let Some(undo) = &mut self.undo {
             undo.flush(&mut self.image)?;
         }
+
         self.sync_precopy_round()?;
         self.rounds += 1;
         self.poisoned = false;
+
         Ok(records.summary)
     }
 
@@ -155,6 +158,7 @@ impl BlockReceiver {
         let StreamRecord::Start { round, size_bytes } = record else {
             return invalid_stream("missing start record");
         };
+
         let expected = self.rounds;
         let max_bytes = self.max_bytes;
         if round != expected {
@@ -173,6 +177,7 @@ impl BlockReceiver {
         if let Some(undo) = &mut self.undo {
             undo.save(&self.image, BlockSet::from_iter([excess]))?;
         }
+
         Ok(self.image.set_len(size_bytes)?)
     }
 
@@ -211,6 +216,7 @@ mod tests {
         for record in records.iter() {
             writer.write(*record).unwrap();
         }
+
         writer.finish(true).unwrap();
         (target.apply(&stream[..]), path.metadata().unwrap().len())
     }
@@ -266,9 +272,11 @@ mod tests {
             writer.finish(complete).unwrap();
             target.apply(&stream[..]).unwrap();
         }
+
         target.finish().unwrap();
         assert!(matches!(target.apply(&[][..]), Err(ApplyError::Stream(_))));
         assert!(matches!(target.apply(&[][..]), Err(ApplyError::Poisoned)));
+
         assert!(matches!(target.finish(), Err(ApplyError::Incomplete { .. })));
     }
 }

@@ -79,6 +79,7 @@ pub fn remove_stale_traces() -> io::Result<()> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -100,16 +101,19 @@ impl BlockTrace {
         let lock = lock_instances(&tracefs, FlockOperation::LockShared)?;
         let instance = Instance::create(tracefs)?;
         let free_buffer = instance.open("free_buffer", OFlags::WRONLY);
+
         // Release the lock before any early return, because dropping the instance also takes it.
         drop(lock);
         let free_buffer = free_buffer?;
         instance.set("options/disable_on_free", "1")?;
         instance.set("options/context-info", "0")?;
         instance.set("buffer_size_kb", &buffer_kib.to_string())?;
+
         // The filter uses the kernel's internal device number encoding, not that of stat(2).
         let number = major(device) << 20 | minor(device);
         instance
             .set(&format!("{EVENT}/filter"), &format!("dev == {number} && !(rwbs ~ \"R*\")"))?;
+
         let pipe = instance.open("trace_pipe", OFlags::RDONLY | OFlags::NONBLOCK)?;
         instance.set(&format!("{EVENT}/enable"), "1")?;
         Ok(Self { pipe, unparsed: Vec::new(), _free_buffer: free_buffer, instance })
@@ -123,6 +127,7 @@ impl BlockTrace {
             Err(cause) if cause.kind() != io::ErrorKind::WouldBlock => return Err(cause),
             Ok(_) | Err(_) => {}
         }
+
         let complete =
             self.unparsed.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
         String::from_utf8_lossy(&self.unparsed[..complete])
@@ -130,6 +135,7 @@ impl BlockTrace {
             .filter_map(parse)
             .for_each(each);
         self.unparsed.drain(..complete);
+
         Ok(())
     }
 

@@ -121,10 +121,12 @@ impl WriteTracker {
         let (blocks, baseline, tracked) = Default::default();
         let mut state = State { trace, counters, blocks, baseline, tracked };
         state.reset_baseline()?;
+
         let state = Arc::new(Mutex::new(state));
         let thread = thread::Builder::new().name("volume-tracker".to_owned());
         let shared = state.clone();
         thread.spawn(move || keep_draining(&shared)).map_err(TrackError::Thread)?;
+
         Ok(Self(state))
     }
 
@@ -138,6 +140,7 @@ impl WriteTracker {
         if gap.is_some() {
             state.reset_baseline()?;
         }
+
         Ok(TrackedChanges {
             blocks: std::mem::take(&mut state.blocks),
             gap,
@@ -211,6 +214,7 @@ impl State {
             }
             sample = self.sample()?;
         }
+
         self.baseline = self.baseline + sample.before;
         self.tracked = Sectors::default();
         Ok(())

@@ -56,6 +56,7 @@ mod tests {
             (RestartMode::OnFailure, false, true),
             (RestartMode::Never, false, false),
         ];
+
         for (mode, after_success, after_failure) in table {
             assert_eq!(should_restart(&policy(mode), &exit(0), false), after_success, "{mode:?}");
             assert_eq!(should_restart(&policy(mode), &exit(1), false), after_failure, "{mode:?}");

@@ -68,11 +68,13 @@ impl AdaptiveCompression {
         if self.is_compression_faster(link) {
             return ChunkEncoding::Compressed;
         }
+
         self.since_probe += 1;
         if self.compressor.is_none() || self.since_probe >= PROBE_EVERY {
             self.since_probe = 0;
             return ChunkEncoding::Compressed;
         }
+
         ChunkEncoding::Raw
     }
 

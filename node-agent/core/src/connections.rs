@@ -52,9 +52,11 @@ impl ConnectionScaler {
         if self.open >= self.max || self.bytes < SAMPLE_BYTES {
             return false;
         }
+
         let rate = rate(self.bytes, self.took);
         self.bytes = 0;
         self.took = Duration::ZERO;
+
         let worth = self
             .previous_rate
             .is_none_or(|before| rate >= before.saturating_mul(MIN_SPEEDUP_PERCENT) / 100);
@@ -62,6 +64,7 @@ impl ConnectionScaler {
             self.max = self.open;
             return false;
         }
+
         self.previous_rate = Some(rate);
         self.open += 1;
         true
@@ -98,6 +101,7 @@ mod tests {
         check(of(2, None, false), 600, 10_000, 1);
         check(of(2, Some(3), false), 600, 10_000, 3);
         check(of(16, None, true), 600, 10_000, 1);
+
         check(of(16, Some(1), false), 600, 10_000, 1);
     }
 

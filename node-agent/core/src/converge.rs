@@ -266,6 +266,7 @@ impl PrecopyController {
         if !self.policy.precopy && trigger != FreezeTrigger::Wait {
             return (PrecopyAction::Freeze, "the policy requires stop-and-copy".into());
         }
+
         match trigger {
             FreezeTrigger::Now => {
                 (PrecopyAction::Freeze, "the scheduler requested the freeze".into())
@@ -308,6 +309,7 @@ impl PrecopyController {
         if round - after < MIN_ROUND_GAIN || self.extra_rounds >= MAX_EXTRA_ROUNDS {
             return (PrecopyAction::Freeze, "the remaining data fits the downtime budget".into());
         }
+
         self.extra_rounds += 1;
         (PrecopyAction::Send { pause: Duration::ZERO }, "another round shortens the freeze".into())
     }
@@ -321,6 +323,7 @@ impl PrecopyController {
         let Some(before) = self.previous_remaining else {
             return (send, "first pre-copy round".into());
         };
+
         let left = estimate.remaining();
         if self.cancels_on_timeout()
             && self.throttle_steps == THROTTLE_STEPS.len()
@@ -331,11 +334,13 @@ impl PrecopyController {
                 reason::stuck(self.policy.budget, measured, estimate).into(),
             );
         }
+
         let keeps_up =
             measured.dirtied_in.is_zero() || left < measured.dirtied_in * SHRINK_PERCENT / 100;
         if left <= before * SHRINK_PERCENT / 100 && keeps_up {
             return (send, "the remaining data is shrinking".into());
         }
+
         let since = *self.stepped_at.get_or_insert(measured.elapsed);
         let files = estimate.is_mostly_files();
         if files && !self.is_futile(estimate) && measured.elapsed < since + FILES_THROTTLE_INTERVAL
@@ -343,6 +348,7 @@ impl PrecopyController {
             let send = PrecopyAction::Send { pause: FILES_PAUSE };
             return (send, "recently written files must be read again".into());
         }
+
         match THROTTLE_STEPS.get(self.throttle_steps) {
             Some(_) if self.is_futile(estimate) => {
                 self.is_throttling_futile = true;
@@ -384,10 +390,12 @@ impl PrecopyController {
         if measured.elapsed >= self.policy.timeout.saturating_add(GROUP_GRACE) {
             return (PrecopyAction::Cancel, "timed out waiting for the migration group".into());
         }
+
         let waiting = "waiting for the migration group".into();
         if !self.policy.precopy {
             return (PrecopyAction::Idle { pause: GROUP_WAIT_PAUSE }, waiting);
         }
+
         let timed_out = measured.elapsed >= self.policy.timeout;
         if fits || self.is_single_round_done() || self.policy.force && timed_out {
             return (PrecopyAction::Send { pause: GROUP_WAIT_PAUSE }, waiting);
@@ -395,6 +403,7 @@ impl PrecopyController {
         if timed_out {
             return self.on_timeout(measured, fits);
         }
+
         self.shrink(measured, estimate)
     }
 }

@@ -123,11 +123,13 @@ mod tests {
         let killed = |before, now| {
             rules.offender(&before, &now).iter().map(|(one, _)| *one).collect::<String>()
         };
+
         assert_eq!(
             killed(usage(4, [90, 20]), usage(3, [91, 20])),
             "",
             "small growth on an already full disk"
         );
+
         for (case, now, expected) in [
             ("the smaller one fills the disk", usage(4, [91, 65]), "b"),
             ("half of the reserve is left", usage(5, [90, 65]), ""),

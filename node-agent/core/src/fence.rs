@@ -106,6 +106,7 @@ mod tests {
             let answers: Vec<_> = silences.iter().map(|silence| silence.map(answer)).collect();
             assert_eq!(LEASE.is_outage(&answers), expected, "{case}");
         }
+
         assert!(!NodeLease::default().is_outage(&[]));
     }
 }

@@ -63,6 +63,7 @@ impl ContainerProbes {
         });
         let live = container.liveness_probe.clone();
         let post_start = container.lifecycle.post_start.clone();
+
         match container.readiness_probe.clone() {
             None => ContainerProbes {
                 ready: own.unwrap_or(image),
@@ -219,6 +220,7 @@ impl ProbeResults {
             ProbeKind::Readiness => &mut self.ready,
             ProbeKind::Liveness => &mut self.live,
         };
+
         match result {
             Ok(()) => *count = ProbeState { succeeded: true, failures: 0, failure: None },
             Err(failure) => {
@@ -244,11 +246,13 @@ impl ProbeResults {
             }
             None | Some(Ok(())) => {}
         }
+
         let role = if probes.live.is_some() || probes.readiness_only {
             ProbeKind::Liveness
         } else {
             ProbeKind::Readiness
         };
+
         if let Some(probe) =
             probes.get(role).filter(|probe| self.get(role).failures >= probe.failure_threshold)
         {
@@ -259,6 +263,7 @@ impl ProbeResults {
             );
             return HealthStatus::Unhealthy { reason };
         }
+
         match &probes.ready {
             Some(probe)
                 if !self.ready.succeeded || self.ready.failures >= probe.failure_threshold =>
@@ -310,12 +315,14 @@ mod tests {
                 ProbeFailure { summary: "HTTP 503 from :80/".into(), output: String::new() };
             let answer = if answer == '.' { Ok(()) } else { Err(failure) };
             checkup.record(role, probes.get(role).unwrap(), answer, nth * 10_000);
+
             match checkup.status(probes) {
                 HealthStatus::Ready => 'r',
                 HealthStatus::Unready { .. } => 'u',
                 HealthStatus::Unhealthy { .. } => 'i',
             }
         });
+
         assert_eq!(standings.collect::<String>(), expected, "{results}");
     }
 
@@ -332,6 +339,7 @@ mod tests {
             readiness_only: false,
             post_start: None,
         };
+
         for (answers, expected) in [
             (".", "r"),
             ("xx.", "uur"),
@@ -342,6 +350,7 @@ mod tests {
         ] {
             check(&probes, ProbeKind::Readiness, answers, expected);
         }
+
         check(
             &ContainerProbes {
                 ready: probe(0),
@@ -365,6 +374,7 @@ mod tests {
         };
         check(&probes, ProbeKind::Readiness, "xxxxx.xxx", "uuuuurrru");
         check(&probes, ProbeKind::Liveness, "xxx", "uui");
+
         check(
             &ContainerProbes {
                 ready: None,
@@ -387,6 +397,7 @@ mod tests {
             post_start: None,
         };
         let probe = probes.ready.clone().unwrap();
+
         let mut checkup = ProbeResults::new(0);
         assert_eq!(checkup.status(&probes).unready_reason(), Some("readiness: no result yet"));
         for message in ["12:00 no route", "12:01 no route"] {
@@ -425,6 +436,7 @@ mod tests {
             "xxx",
             "uui",
         );
+
         container.readiness_probe = probe(0);
         check(
             &ContainerProbes::of_container(&container, probe(0)),
@@ -433,6 +445,7 @@ mod tests {
             "uuuu",
         );
         container.healthcheck = probe(0).map(Health::Probe);
+
         check(&ContainerProbes::of_container(&container, None), ProbeKind::Liveness, "xxx", "uui");
     }
 

@@ -99,9 +99,11 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
     if !should_restart(policy, &exit, exited.failed_probe) {
         return exit.success().then_some(ExitedContainer { exit, restart: None });
     }
+
     let consecutive_exits =
         if is_stable(policy, exited.ran) { 1 } else { exited.earlier_exits.saturating_add(1) };
     let until_ms = restart_at_ms(policy, consecutive_exits, exit.at_ms);
+
     // A single exit of a sidecar that has no ports must not remove the task from its service's
     // endpoints.
     let serves = template
@@ -130,6 +132,7 @@ pub fn combined_health(
             Some(HealthStatus::Unhealthy { reason: format!("container {name}: {reason}") })
         }
     };
+
     containers
         .into_iter()
         .filter_map(named)
@@ -188,6 +191,7 @@ mod tests {
                 None => "ends the task",
             };
             assert_eq!(exits.each_ref().map(outcome), sidecar, "{restart}");
+
             assert_eq!(
                 exits.map(|one| sidecars_survive(&template, &one.cause.exit, false)),
                 survive,
@@ -210,6 +214,7 @@ mod tests {
         check(exited("server", 1), 1_000, false);
         check(SidecarExit { failed_probe: true, ..exited("worker", 0) }, 1_000, false);
         check(SidecarExit { earlier_exits: 2, ..exited("worker", 1) }, 4_000, false);
+
         check(
             SidecarExit { earlier_exits: 2, ran: Duration::from_secs(60), ..exited("worker", 1) },
             1_000,

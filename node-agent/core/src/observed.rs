@@ -484,10 +484,12 @@ fn restored(instance: &mut Instance, steps: Vec<MigrationStep>, now_ms: u64) {
     ) {
         return;
     }
+
     instance.merge_stats(&MigrationStats { steps, ..MigrationStats::default() });
     if instance.exited {
         instance.record_failure("the container exited".into());
     }
+
     instance
         .enter(if instance.exited { InstanceStage::Exited } else { InstanceStage::Held }, now_ms);
 }
@@ -523,6 +525,7 @@ fn exited(
 ) {
     instance.last_exit = Some(exit);
     instance.exited = true;
+
     // An exited container has no memory left to fill in.
     instance.filling = false;
     let ends = if stable { 0 } else { instance.consecutive_exits };

@@ -130,6 +130,7 @@ pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64)
         if have.is_none() && has_other_epoch(observed, &id) {
             continue;
         }
+
         match decide(goal(assignment, &id), have, now_ms) {
             Next::Act(action) => plan.actions.push((id, *action)),
             Next::At(ms) => {
@@ -138,6 +139,7 @@ pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64)
             Next::Settled => {}
         }
     }
+
     plan
 }
 
@@ -200,6 +202,7 @@ pub fn mark_started(
     };
     let instance =
         observed.instances.entry(id.clone()).or_insert_with(|| Instance::new(stage, now_ms));
+
     if let InstanceAction::Start(task) = action {
         instance.health = HealthStatus::Ready;
         instance.pause = PauseState::Off;
@@ -214,6 +217,7 @@ pub fn mark_started(
         instance.capture =
             Some(CheckpointCapture { checkpoint: assigned.checkpoint.clone(), outcome: None });
     }
+
     instance.enter(stage, now_ms);
 }
 
@@ -258,9 +262,11 @@ fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
             DesiredState::Stop => Goal::Stop(task),
         };
     }
+
     if assignment.migrations.values().any(|migration| must_retain(migration, id)) {
         return Goal::Retain;
     }
+
     let mut incoming = assignment.migrations.values().filter(undecided);
     match incoming.find(|m| m.side == Side::Target && m.task.epoch == id.epoch) {
         Some(migration) => Goal::Hold(migration),
@@ -428,6 +434,7 @@ fn restart(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     if task.finished || (have.stage == InstanceStage::Exited && !have.needs_restart(task)) {
         return Next::Settled;
     }
+
     let at_ms = have.retry_ms(task);
     if now_ms >= at_ms {
         act(InstanceAction::Start(restart_assignment(task, have)))

@@ -38,6 +38,7 @@ impl StatusReports {
         let checkpoints = assignment.checkpoints.values();
         let checkpoints = checkpoints
             .filter_map(|c| Some((c.checkpoint.clone(), checkpoint_report(c, observed)?)));
+
         StatusReports {
             tasks: tasks.collect(),
             migrations: migrations.collect(),
@@ -137,10 +138,12 @@ fn task_report(task: &TaskAssignment, observed: &ObservedState) -> TaskReport {
         have.stage == InstanceStage::Running
             && matches!(have.pause, PauseState::On | PauseState::Unpausing)
     };
+
     let waits = matches!(phase, TaskPhase::BackOff | TaskPhase::Failed)
         && task.desired == DesiredState::Run;
     let paused = have.is_some_and(is_paused);
     let unready_reason = if paused { Some("paused by a user") } else { unready_reason };
+
     TaskReport {
         task: task.task.clone(),
         epoch: task.epoch,
@@ -191,11 +194,13 @@ fn message(have: &Instance) -> String {
                 completes"
             .into();
     }
+
     if let (InstanceStage::Stopping, HealthStatus::Unhealthy { reason }) =
         (have.stage, &have.health)
     {
         return reason.clone();
     }
+
     have.message.clone()
 }
 
@@ -260,6 +265,7 @@ fn checkpoint_report(
         .and_then(|have| have.capture.as_ref())
         .filter(|capture| capture.checkpoint == assigned.checkpoint)
         .and_then(|capture| capture.outcome.clone());
+
     let event = match (outcome, have.map(|have| have.stage)) {
         (Some(Ok((file, stats))), _) => CheckpointEvent::Taken { file, stats },
         (Some(Err(failure)), _) => CheckpointEvent::Failed { failure },
@@ -286,6 +292,7 @@ fn source(
     if migration.phase >= MigrationPhase::Committed {
         return have.is_none().then(|| (Milestone::Cleaned, MigrationStats::default()));
     }
+
     let Some(have) = have else { return failed("the container no longer exists") };
     match (have.stage, have.local_migration(migration.migration)) {
         (_, Some(LocalMigration { failure: Some(failure), stats, .. })) => {
@@ -377,6 +384,7 @@ fn target(
         let stats = local.map(|local| local.stats.clone()).unwrap_or_default();
         return committed_milestone(migration, have).map(|milestone| (milestone, stats));
     }
+
     let is_unresponsive = have.is_some_and(|have| have.stage == InstanceStage::Unresponsive);
     let lost = migration.phase > MigrationPhase::Reserved && !is_unresponsive;
     let Some((have, local)) = have.zip(local) else {
@@ -389,6 +397,7 @@ fn target(
     if let Some(failure) = &local.failure {
         return failed(failure.clone());
     }
+
     match have.stage {
         InstanceStage::Waiting => Some((Milestone::Prepared, MigrationStats::default())),
         InstanceStage::Held => Some((Milestone::Restored, local.stats.clone())),

@@ -78,6 +78,7 @@ mod tests {
             let source = TransferPeer { node: &source, supported: speaks(source_speaks) };
             let target = TransferPeer { node: &target, supported: speaks(target_speaks) };
             let agreed = negotiate(source, target).map_err(|refused| refused.behind.to_string());
+
             assert_eq!(
                 agreed,
                 chosen.map_err(str::to_owned),
@@ -90,6 +91,7 @@ mod tests {
         check((2, 4), (1, 3), Ok(3));
         check((2, 2), (1, 4), Ok(2));
         check((3, 4), (1, 2), Err("node-2"));
+
         check((1, 1), (2, 3), Err("node-1"));
     }
 
@@ -101,6 +103,7 @@ mod tests {
             TransferPeer { node: &new, supported: VersionRange { oldest: 2, newest: 3 } },
         );
         let message = refused.unwrap_err().to_string();
+
         assert!(
             message.contains("the agent of old is too old")
                 && message.ends_with("upgrade Dray on old"),

@@ -57,6 +57,7 @@ fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let config = load(&Options::parse().config)?;
     dray_pki::tls::install_crypto();
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -76,12 +77,14 @@ async fn run(config: Config) -> Result<()> {
     let mut terminate =
         signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_SEARCHES));
+
     for number in 1..=config.count {
         let name = format!("hollow-{number}");
         let holder = CertificateSubject::new(Peer::Node(name.parse()?), CERTIFICATE_LIFETIME);
         let credentials = key.credentials(&holder)?;
         tokio::spawn(node::run(name, number, schedulers.clone(), credentials, permits.clone()));
     }
+
     tracing::info!(nodes = config.count, "started all hollow nodes");
     terminate.recv().await;
     Ok(())

@@ -53,11 +53,13 @@ async fn run_session(
     let LeaderSession { sender, mut receiver, .. } =
         search.attach(hello(name, number), ATTACH_TIMEOUT).await?;
     drop(permit);
+
     let send = |message| sender.send(wire::AgentMessage { message: Some(message) });
     let first = receiver.message().await?.and_then(|first| first.message);
     let Some(FromScheduler::Welcome(welcome)) = first else {
         bail!("the scheduler did not start the session with a welcome message")
     };
+
     let mut beats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let period = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
@@ -66,15 +68,18 @@ async fn run_session(
         period,
     );
     samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut assignment = Assignment::default();
     let mut reported = Reported::default();
     let mut sequence = 0;
+
     // A hollow node routes no traffic, so no stopping task needs to wait for it.
     send(ToScheduler::CatalogApplied(wire::CatalogApplied {
         index: u64::MAX,
         wants_confirmation: false,
     }))
     .await?;
+
     loop {
         // Cancel-safe: every arm only waits, so canceling one loses nothing.
         tokio::select! {
@@ -116,6 +121,7 @@ fn usage(assignment: &Assignment) -> wire::UsageReport {
             },
         )
     };
+
     wire::UsageReport { tasks: assignment.tasks.keys().map(used).collect(), ..Default::default() }
 }
 
@@ -129,6 +135,7 @@ fn hello(name: &str, number: u32) -> wire::Hello {
         pids: 100_000,
         disk_bytes: 0,
     };
+
     wire::Hello {
         name: name.into(),
         boot_id: "hollow".into(),

@@ -49,6 +49,7 @@ impl Reported {
                 reports.push(TaskReport { restarts: task.restarts, ..report });
             }
         }
+
         reports
     }
 
@@ -60,6 +61,7 @@ impl Reported {
                 self.images.insert(image.reference.clone())
             }
         });
+
         let report = |image: &dray_model::assignment::ImageAssignment| ImageReport {
             reference: image.reference.clone(),
             digest: image.digest.clone(),
@@ -74,6 +76,7 @@ impl Reported {
             .migrations
             .values()
             .filter(|migration| self.migrations.insert(migration.migration));
+
         let refuse = |migration: &dray_model::assignment::MigrationAssignment| MigrationReport {
             migration: migration.migration,
             side: migration.side,

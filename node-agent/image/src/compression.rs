@@ -45,12 +45,14 @@ mod tests {
         let text = b"some text, some text, some text";
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(text).expect("compress");
+
         let zstd = zstd::encode_all(&text[..], 1).expect("compress");
         assert_eq!(plain(text), (MediaType::ImageLayer, text.to_vec()));
         assert_eq!(
             plain(&gzip.finish().expect("compress")),
             (MediaType::ImageLayerGzip, text.to_vec())
         );
+
         assert_eq!(plain(&zstd), (MediaType::ImageLayerZstd, text.to_vec()));
     }
 

@@ -115,6 +115,7 @@ mod tests {
             r#"{"Entrypoint":["/e"],"Cmd":["a"],"Env":["A=b=c","EMPTY="],"User":"999:999","WorkingDir":"/data",
                 "StopSignal":"SIGINT","ExposedPorts":{"80":{},"53/udp":{}},"Labels":{"k":"v"}}"#,
         );
+
         let expected = ImageConfig {
             volumes: Vec::new(),
             entrypoint: vec!["/e".into()],
@@ -126,6 +127,7 @@ mod tests {
 
             healthcheck: None,
         };
+
         assert_eq!(config, Ok(expected));
     }
 

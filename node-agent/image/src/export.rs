@@ -40,6 +40,7 @@ impl ImageStore {
         let text = MEDIA_TYPES.iter().fold(text, |text, (docker, oci)| text.replace(docker, oci));
         let manifest = Blob { digest: Digest::of(text.as_bytes()), size: text.len() as u64 };
         let mut archive = tar::Builder::new(writer);
+
         for (name, text) in [
             ("oci-layout", LAYOUT.to_owned()),
             ("index.json", index(&manifest, reference)),
@@ -48,6 +49,7 @@ impl ImageStore {
         ] {
             append(&mut archive, name, text.len() as u64, text.as_bytes())?;
         }
+
         for blob in image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()) {
             append(
                 &mut archive,
@@ -56,6 +58,7 @@ impl ImageStore {
                 File::open(self.blob_path(&blob.digest))?,
             )?;
         }
+
         archive.into_inner()?.flush()
     }
 }

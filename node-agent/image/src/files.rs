@@ -52,16 +52,20 @@ impl<'a> ImageFiles<'a> {
                 Some("..") => drop(reached.pop()),
                 _ => reached.push(name),
             }
+
             let file =
                 self.find(&reached).filter(|_| !covered.iter().any(|dir| reached.starts_with(dir)));
             let Some(target) = file.and_then(|file| file.read_link().ok()) else { continue };
+
             links += 1;
             if links > LINKS_MAX {
                 return path.to_owned();
             }
+
             reached.pop();
             left.extend(target.iter().rev().map(OsStr::to_owned));
         }
+
         reached
     }
 
@@ -123,6 +127,7 @@ fn children(parents: &[PathBuf], name: &OsStr) -> Vec<PathBuf> {
             break;
         }
     }
+
     found
 }
 
@@ -165,10 +170,12 @@ fn high_owners(layer: &Path) -> io::Result<BTreeSet<u32>> {
             .map(u32::from_le_bytes)
             .collect());
     }
+
     let mut owners = BTreeSet::new();
     walk(layer, |_, found| owners.extend([found.uid(), found.gid()]))?;
     let high: BTreeSet<u32> = owners.range(65_536..).take(HIGH_OWNERS_MAX).copied().collect();
     let value: Vec<u8> = high.iter().flat_map(|id| id.to_le_bytes()).collect();
+
     // Best effort: if caching fails, the next call scans the layer again.
     let _cached = lsetxattr(layer, HIGH_OWNERS, &value, XattrFlags::empty());
     Ok(high)
@@ -187,5 +194,6 @@ pub(crate) fn walk(root: &Path, mut visit: impl FnMut(&fs::DirEntry, &Metadata))
             }
         }
     }
+
     Ok(())
 }

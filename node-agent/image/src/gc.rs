@@ -61,11 +61,13 @@ impl ImageStore {
         let lock =
             durable::try_lock_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
         let Some(_exclusive) = lock else { return Err(GcError::Busy) };
+
         let needed = self.live_set()?;
         self.clear_tmp()?;
         let mut sweep = Sweep { tmp: self.tmp_dir(), ..Sweep::default() };
         let blobs = sweep.remove_others(&self.blobs_dir(), &needed.blobs)?;
         let layers = sweep.remove_others(&self.layers_dir(), &needed.layers)?;
+
         if sweep.failures.is_empty() {
             Ok(GcSummary { blobs, layers, blob_bytes: sweep.blob_bytes })
         } else {
@@ -80,13 +82,16 @@ impl ImageStore {
             let image = self
                 .image(&manifest)
                 .map_err(|cause| GcError::Image { manifest: manifest.clone(), cause })?;
+
             // The synthetic layer that holds an image's implied directories is named after the
             // manifest digest.
             needed.layers.insert(manifest.clone());
             needed.blobs.insert(manifest);
             needed.blobs.extend(image.blobs().map(|blob| blob.digest.clone()));
+
             needed.layers.extend(image.layers.into_iter().map(|layer| layer.diff_id));
         }
+
         Ok(needed)
     }
 }
@@ -115,11 +120,13 @@ impl Sweep {
             if keep.contains(&digest) {
                 continue;
             }
+
             match self.remove(&entry) {
                 Ok(()) => drop(removed.insert(digest)),
                 Err(cause) => self.failures.push((entry.path(), cause)),
             }
         }
+
         Ok(removed)
     }
 
@@ -131,6 +138,7 @@ impl Sweep {
             fs::rename(entry.path(), &gone)?;
             return remove_directory(&gone);
         }
+
         fs::remove_file(entry.path())?;
         self.blob_bytes += metadata.len();
         Ok(())

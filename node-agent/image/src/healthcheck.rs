@@ -79,6 +79,7 @@ mod tests {
                 format!(r#"{{"config":{{"Cmd":["x"],"Healthcheck":{check}}}}}"#).as_bytes(),
             )
         };
+
         let plain = |command: &[&str]| Healthcheck {
             command: command.iter().map(|word| (*word).to_owned()).collect(),
             interval: None,
@@ -86,19 +87,23 @@ mod tests {
             start_period: None,
             retries: None,
         };
+
         assert_eq!(
             read(r#"{"Test":["CMD","redis-cli","ping"]}"#),
             Some(plain(&["redis-cli", "ping"]))
         );
+
         let full = Healthcheck {
             interval: Some(Duration::from_secs(5)),
             retries: Some(10),
             start_period: Some(Duration::from_secs(2)),
             ..plain(&["/bin/sh", "-c", "curl -f x || exit 1"])
         };
+
         let text = r#"{"Test":["CMD-SHELL","curl -f x || exit 1"],"Interval":5000000000,"StartPeriod":2000000000,
             "StartInterval":1,"Timeout":0,"Retries":10}"#;
         assert_eq!(read(text), Some(full));
+
         for none in [
             r#"{"Test":["NONE"]}"#,
             r#"{"Test":[]}"#,
@@ -109,6 +114,7 @@ mod tests {
         ] {
             assert_eq!(read(none), None, "{none}");
         }
+
         assert_eq!(Healthcheck::read(b"{}"), None);
     }
 }

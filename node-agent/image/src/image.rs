@@ -128,6 +128,7 @@ impl Image {
         let config = ImageConfig::from_oci(&configuration)
             .map_err(|cause| ImageError::Config { digest: config_blob.digest.clone(), cause })?;
         let config = ImageConfig { healthcheck: Healthcheck::read(&bytes), ..config };
+
         let layers = pair_layers(digest, &manifest, &config_blob.digest, &configuration)?;
         let architecture = configuration.architecture().to_string();
         Ok(Self {
@@ -193,11 +194,13 @@ fn pair_layers(
     if layers.len() > LAYERS_MAX {
         return Err(ImageError::TooManyLayers { digest: digest.clone() });
     }
+
     if layers.len() != diff_ids.len() {
         let layers = layers.len();
         let diff_ids = diff_ids.len();
         return Err(ImageError::LayerCount { digest: digest.clone(), layers, diff_ids });
     }
+
     let pair = |(layer, diff_id): (_, &String)| {
         let diff_id = parse_digest("configuration", config, diff_id)?;
         Ok(Layer { blob: blob("manifest", digest, layer)?, diff_id })

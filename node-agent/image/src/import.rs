@@ -74,6 +74,7 @@ impl ImageStore {
             Some(candidates) => candidates,
             None => docker::find_images(&archive, &mut staging)?.ok_or(ImportError::NotAnImage)?,
         };
+
         self.publish(
             staging,
             choose(candidates, options.reference.as_ref())?,
@@ -108,12 +109,14 @@ impl ImageStore {
             let image = check_image(manifest, architecture, &staging)?;
             imported.push(ImportedImage { reference: reference.clone(), image });
         }
+
         for ImportedImage { image, .. } in &imported {
             let digests =
                 std::iter::once(&image.manifest).chain(image.blobs().map(|blob| &blob.digest));
             let failed = |cause| ImportError::Commit { manifest: image.manifest.clone(), cause };
             staging.commit(digests).map_err(failed)?;
         }
+
         self.tag_images(&named).map_err(ImportError::Register)?;
         Ok(imported)
     }
@@ -131,10 +134,12 @@ fn choose(
         |name: &String| name.parse::<ImageReference>().is_ok_and(|name| name == wanted.short());
     let is_named = |candidate: &Candidate| candidate.names.iter().any(is_wanted);
     let pinned = |candidate: &Candidate| wanted.digest() == Some(&candidate.manifest);
+
     let only = candidates.len() == 1;
     let Some(chosen) = candidates.into_iter().find(|c| only || pinned(c) || is_named(c)) else {
         return Err(ImportError::Ambiguous { wanted: wanted.clone(), names });
     };
+
     match wanted.digest() {
         Some(digest) if *digest != chosen.manifest => {
             Err(ImportError::PinMismatch { wanted: wanted.clone(), actual: chosen.manifest })
@@ -166,6 +171,7 @@ fn check_image(
     if image.architecture != architecture {
         return Err(ImportError::Platform { architecture: architecture.to_owned() });
     }
+
     for blob in image.blobs() {
         let entry = blob.digest.to_string();
         let found = staging
@@ -176,6 +182,7 @@ fn check_image(
             return Err(ImportError::WrongSize { entry, expected: blob.size, actual: found.size });
         }
     }
+
     Ok(image)
 }
 

@@ -115,10 +115,12 @@ impl ImageIngest {
             self.store.reserve.check()?;
             file.write_all(chunk.as_ref())?;
         }
+
         let actual = hasher.finish();
         if (&actual, size) != (&blob.digest, blob.size) {
             return Err(IngestError::Mismatch { actual, size });
         }
+
         // Sync before the rename, because a blob's file name asserts that its content is valid.
         file.as_file().sync_all()?;
         file.persist(self.store.blob_path(&blob.digest)).map_err(|error| error.error)?;
@@ -140,17 +142,20 @@ impl ImageIngest {
         std::thread::scope(|scope| {
             let unpacking =
                 scope.spawn(|| self.store.ensure_layer_from(layer, limits, || Ok(reader)));
+
             // Read the whole blob even if unpacking fails early, because a digest mismatch is the
             // more useful error.
             self.add_blob(
                 &layer.blob,
                 chunks.inspect(move |chunk| drop(copies.send(chunk.clone()))),
             )?;
+
             let unpacked =
                 unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             if let Some(bytes) = unpacked {
                 self.store.mark_verified(layer, bytes);
             }
+
             Ok(())
         })
     }

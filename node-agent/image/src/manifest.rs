@@ -70,6 +70,7 @@ impl ManifestOrIndex {
         let best = fitting.min_by_key(|entry| {
             (entry.platform.is_none(), entry.platform.as_ref().map(|p| &p.variant))
         });
+
         best.map(|entry| Some(entry.blob())).ok_or_else(|| {
             // Docker lists attestations as images for `unknown/unknown`.
             let offered = listed
@@ -118,6 +119,7 @@ impl FromStr for Platform {
                 ));
             }
         };
+
         Ok(Self { os: os.into(), architecture: architecture.into(), variant })
     }
 }
@@ -154,18 +156,21 @@ mod tests {
             platform: text.parse().ok(),
             annotations: None,
         };
+
         let index = ManifestOrIndex {
             media_type: None,
             manifests: Some(offered.map(entry).into()),
             config: None,
             layers: None,
         };
+
         for (wanted, chosen) in [("linux/amd64", 2), ("linux/amd64/v3", 1), ("linux/arm64", 3)] {
             assert_eq!(
                 index.select_platform(&wanted.parse().unwrap()),
                 Ok(Some(entry(offered[chosen]).blob()))
             );
         }
+
         assert_eq!(
             index.select_platform(&"linux/s390x".parse().unwrap()).unwrap_err().available,
             offered[..4]

@@ -20,6 +20,7 @@ impl<'a> PaxRecords<'a> {
     pub(crate) fn from_headers(bytes: &'a [u8]) -> io::Result<Self> {
         let malformed =
             || io::Error::new(io::ErrorKind::InvalidData, "malformed pax extended header");
+
         // Skip the previous entry's padding.
         let mut rest = &bytes[bytes.len() % BLOCK_BYTES..];
         while let Some((header, after)) = rest.split_at_checked(BLOCK_BYTES) {
@@ -39,6 +40,7 @@ impl<'a> PaxRecords<'a> {
                 _ => break,
             }
         }
+
         Ok(Self::default())
     }
 

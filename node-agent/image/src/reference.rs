@@ -136,6 +136,7 @@ fn check_name(name: &str) -> Result<(), String> {
     if name.len() > MAX_NAME {
         return Err(format!("the name exceeds {MAX_NAME} bytes"));
     }
+
     let path = match name.split_once('/') {
         Some((host, path)) if is_host(host) => path,
         Some(_) | None => name,
@@ -178,6 +179,7 @@ fn check_tag(tag: &str) -> Result<(), String> {
     if tag.is_empty() {
         return Err("the tag is empty".into());
     }
+
     let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     let valid = tag.len() <= MAX_TAG
         && tag.bytes().next().is_some_and(word)
@@ -213,6 +215,7 @@ mod tests {
             (&pinned, &pinned, "redis", None),
             (&both, &both, "a/b", Some("1")),
         ];
+
         for (text, display, name, tag) in table {
             let reference: ImageReference = text.parse().expect(text);
             assert_eq!(reference.to_string(), display);

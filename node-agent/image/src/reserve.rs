@@ -28,6 +28,7 @@ impl DiskReserve {
         if self.free_bytes()? >= self.bytes {
             return Ok(());
         }
+
         let dir = self.dir.display();
         let mib = self.bytes >> 20;
         let text = format!(

@@ -73,6 +73,7 @@ impl ImageStore {
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
             created.map_err(|cause| io_error("create", &dir, cause))?;
         }
+
         // If another process holds the lock, the files in tmp/ may be in use.
         let path = store.lock_path();
         if let Some(_lock) =
@@ -80,6 +81,7 @@ impl ImageStore {
         {
             store.clear_tmp()?;
         }
+
         Ok(store)
     }
 
@@ -183,6 +185,7 @@ impl ImageStore {
             };
             removed.map_err(|cause| io_error("remove", &path, cause))?;
         }
+
         Ok(())
     }
 
@@ -296,6 +299,7 @@ mod tests {
         assert_eq!(list(), std::slice::from_ref(&name));
         assert!(store.tag(&reference("b:1"), &old).expect("name"));
         assert!(!store.tag(&reference("c:1"), &new).expect("name"));
+
         assert_eq!(list(), [name, reference("b:1")]);
     }
 
@@ -329,6 +333,7 @@ mod tests {
                 });
             }
         });
+
         assert_eq!(store.list().expect("list").len(), 40);
     }
 
@@ -337,11 +342,13 @@ mod tests {
         let (dir, store) = store();
         let left = dir.path().join("tmp/left");
         fs::create_dir(&left).expect("create");
+
         let working = store.lock_shared().expect("lock");
         ImageStore::open(dir.path()).expect("open");
         assert!(left.exists());
         drop(working);
         ImageStore::open(dir.path()).expect("open");
+
         assert!(!left.exists());
     }
 }

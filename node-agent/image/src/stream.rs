@@ -111,10 +111,12 @@ pub(crate) fn each_entry<R: Read, E>(
             let problem = format!("archive exceeds the limit of {max_entries} entries");
             return Err(unreadable(io::Error::other(problem)));
         }
+
         visit(&mut entry, &headers.take().unwrap_or_default())?;
         io::copy(&mut entry, &mut io::sink()).map_err(unreadable)?;
         headers.replace(Some(Vec::new()));
     }
+
     io::copy(&mut archive.into_inner().inner, &mut io::sink()).map(drop).map_err(unreadable)
 }
 

@@ -134,6 +134,7 @@ impl ImageStore {
             bytes += self.ensure_layer(layer, limits).map_err(failed)?;
             roots
                 .push(self.mount_layer(&layer.diff_id).map_err(LayerError::Mount).map_err(failed)?);
+
             if bytes > limits.max_bytes {
                 return Err(UnpackError::TooLarge {
                     image: image.manifest.clone(),
@@ -141,6 +142,7 @@ impl ImageStore {
                 });
             }
         }
+
         Ok(roots)
     }
 
@@ -159,6 +161,7 @@ impl ImageStore {
             }
         };
         self.mark_verified(layer, bytes);
+
         Ok(bytes)
     }
 
@@ -174,6 +177,7 @@ impl ImageStore {
         if path.is_dir() {
             return Ok(None);
         }
+
         // Many tasks with the same image may start at once. One unpacks the layer, and the others
         // wait here.
         let lock = self.tmp_dir().join(format!("{}.lock", layer.diff_id.hex()));
@@ -181,6 +185,7 @@ impl ImageStore {
         if path.is_dir() {
             return Ok(None);
         }
+
         self.unpack_layer(layer, open().map_err(LayerError::Archive)?, limits).map(Some)
     }
 
@@ -213,9 +218,11 @@ fn read_layer(
     // Buffer, because decompression and hashing are faster in large chunks than in the tar reader's
     // small reads.
     read(&mut BufReader::with_capacity(READ_BUFFER, &mut hashing))?;
+
     let (actual, bytes) = hashing.finish();
     if actual != layer.diff_id {
         return Err(LayerError::DiffId { expected: layer.diff_id.clone(), actual });
     }
+
     Ok(bytes)
 }

@@ -48,6 +48,7 @@ fn all_sparse_formats_keep_names_and_holes() {
     for part in 1..=70 {
         file.write_all_at(b"part", part * 200_000).expect("write");
     }
+
     file.set_len(16 << 20).expect("grow");
     let content = fs::read(dir.path().join("data.img")).expect("read");
     for format in
@@ -86,6 +87,7 @@ fn implied_directories_inherit_lower_layer_metadata() {
     let files = ["tmp/seed", "home/app/new/file", "late/file", "gone/file"];
     let files =
         dir(files.iter().fold(Tar::new(), |tar, path| tar.file(path, b"")), "late", 0o750).finish();
+
     let empty = Tar::new().finish();
     let removal = Tar::new().file(".wh.gone", b"").finish();
     let test = TestStore::new();
@@ -95,6 +97,7 @@ fn implied_directories_inherit_lower_layer_metadata() {
             name,
             vec![base(mode), empty.clone(), files.clone(), empty.clone(), removal.clone()],
         );
+
         test.store.collect_garbage().expect("collect");
         assert_eq!(
             in_overlay(&layers, "stat -c '%n %a %u' * home/app home/app/new"),
@@ -112,6 +115,7 @@ fn accepts_unusual_headers() {
     let mut blank = header(EntryType::Regular, 0o644);
     blank.as_old_mut().uid = [0; 8];
     blank.as_old_mut().mtime = [0; 12];
+
     let layer = Tar::new()
         .file("odd", b"length")
         .pax(&[("SCHILY.xattr.security.capability", &capabilities), ("uid", "1000680000")])
@@ -120,12 +124,14 @@ fn accepts_unusual_headers() {
         .symlink("link", "program")
         .file("old-directory/", b"")
         .raw("old-directory/blank", blank, b"");
+
     let test = TestStore::new();
     let layers = stack(&test, "a:1", vec![layer.finish()]);
     let mut value = [0_u8; 20];
     rustix::fs::getxattr(layers[0].join("program"), "security.capability", &mut value[..])
         .expect("attribute");
     assert_eq!(value, capabilities.as_bytes());
+
     for _found_then_remembered in 0..2 {
         assert_eq!(ImageFiles::new(&layers).high_owners().expect("owners"), [1_000_680_000].into());
     }
@@ -141,6 +147,7 @@ fn lookup_matches_overlayfs_and_stays_in_image() {
         .file("opaque/.wh..wh..opq", b"");
     let top =
         top.symlink("out", "/etc").symlink("up", "../../../../../../etc").device("zero", 1, 5);
+
     let test = TestStore::new();
     let layers = stack(&test, "a:1", vec![base.finish(), top.finish()]);
     let files = ImageFiles::new(&layers);
@@ -148,6 +155,7 @@ fn lookup_matches_overlayfs_and_stays_in_image() {
     for path in ["/gone", "/opaque/hidden", "/out/passwd", "/up/passwd", "/loop/x", "/zero"] {
         assert!(files.open(Path::new(path)).is_none(), "{path}");
     }
+
     assert_eq!(files.resolve(Path::new("/var/run/app"), &[]), Path::new("/run/app"));
     assert_eq!(
         files.resolve(Path::new("/var/run/app"), &["/var".into()]),

@@ -17,13 +17,16 @@ fn check_small(archive: &[u8]) {
     let test = TestStore::new();
     let imported = test.store.import(archive, &ImportOptions::default()).expect("import");
     assert_eq!(imported[0].reference, reference("app:1"));
+
     let names = test.store.list().expect("read");
     let image = test.store.image(&names[&reference("app:1")]).expect("image");
     assert_eq!(image, imported[0].image);
     assert_eq!(image.config.entrypoint, ["/bin/server"]);
+
     let layers = test.store.unpack(&image, &UnpackLimits::default()).expect("unpack");
     assert_eq!(fs::read(layers[0].join("bin/server")).expect("base layer"), b"#!program");
     assert_eq!(fs::read(layers[1].join("etc/app.conf")).expect("upper layer"), b"key=value");
+
     assert!(test.is_tidy());
 }
 
@@ -74,6 +77,7 @@ fn imports_root_file_system() {
 
         ..ImageConfig::default()
     };
+
     let tar = gzip(&Tar::new().file("bin/sh", b"sh").finish());
     let import = |name| {
         test.store.import_rootfs(&tar[..], reference(name), &config, &ImportOptions::default())
@@ -81,6 +85,7 @@ fn imports_root_file_system() {
     let first = import("base").expect("import");
     assert_eq!(first.image.config, config);
     assert_eq!(fs::read(test.unpack(&first.image).join("bin/sh")).expect("file"), b"sh");
+
     assert_eq!(
         import("again").expect("import").image.manifest,
         first.image.manifest,
@@ -98,6 +103,7 @@ fn selects_requested_platform() {
         manifest["platform"] = json!({ "architecture": architecture, "os": "linux" });
         manifest
     };
+
     let nested = json!({ "schemaVersion": 2, "manifests": [
         platform(&foreign, &json!("riscv64")), platform(&own, &own.config["architecture"]),
     ]})
@@ -105,6 +111,7 @@ fn selects_requested_platform() {
     .into_bytes();
     let mut top = descriptor("index.v1+json", &nested);
     top["annotations"] = json!({ "org.opencontainers.image.ref.name": "multi:1" });
+
     // The other platform's blobs are absent, as with `docker save --platform`.
     let mut files = own.oci_files();
     files.retain(|(path, _)| path != "index.json");
@@ -113,6 +120,7 @@ fn selects_requested_platform() {
         "index.json".into(),
         json!({ "schemaVersion": 2, "manifests": [top] }).to_string().into_bytes(),
     ));
+
     let image = TestStore::new().import(&fixture::archive(&files));
     assert_eq!(image.manifest, Digest::of(&own.blobs()[0]));
 

@@ -27,6 +27,7 @@ fn refused(layer: Tar) -> EntryError {
     let error = unpack_error(&test, &image, &UnpackLimits::default());
     assert_eq!(fs::read_dir(test.dir.path().join("layers")).expect("list").count(), 0);
     assert!(test.is_tidy());
+
     match error {
         LayerError::Entry { cause, .. } => cause,
         other => panic!("{other:?}"),
@@ -59,6 +60,7 @@ fn symlinks_cannot_escape_layer() {
     fs::write(outside.path().join("secret"), b"secret").expect("write");
     let target = outside.path().to_str().expect("path");
     let test = TestStore::new();
+
     let layer = Tar::new()
         .dir(&target[1..])
         .symlink("absolute", target)
@@ -67,11 +69,13 @@ fn symlinks_cannot_escape_layer() {
         .file("climbing/also", b"2");
     let root =
         test.unpack(&test.import(&TestImage::plain("a:1", vec![layer.finish()]).oci_archive()));
+
     assert_eq!(
         fs::read_dir(outside.path()).expect("list").count(),
         1,
         "nothing may be written outside the layer"
     );
+
     assert_eq!(fs::read(root.join(&target[1..]).join("written")).expect("file"), b"1");
     assert_eq!(fs::read(root.join(&target[1..]).join("also")).expect("file"), b"2");
 
@@ -95,6 +99,7 @@ fn symlinks_cannot_nest_beyond_path_max() {
             .pax(&[("linkpath", &below)])
             .symlink(&next, "x");
     }
+
     let EntryError::Io { cause, .. } = refused(layer) else { panic!("expected an I/O error") };
     assert_eq!(cause.raw_os_error(), Some(36), "ENAMETOOLONG");
 }
@@ -121,6 +126,7 @@ fn drops_overlayfs_xattrs() {
         .dir("d/")
         .finish();
     let root = test.unpack(&test.import(&TestImage::plain("a:1", vec![layer]).oci_archive()));
+
     let mut value = [0_u8; 16];
     let note =
         rustix::fs::getxattr(root.join("d"), "user.note", &mut value[..]).expect("attribute");
@@ -136,12 +142,14 @@ fn rejects_unknown_entry_types_and_invalid_fields() {
         refused(Tar::new().entry("a", EntryType::new(b'V'), 0o644, b"")),
         EntryError::UnsupportedType(b'V')
     ));
+
     let mut nobody = header(EntryType::Regular, 0o644);
     nobody.set_uid(u64::from(u32::MAX));
     assert!(matches!(
         refused(Tar::new().raw("a", nobody, b"")),
         EntryError::Field { field: "uid" }
     ));
+
     assert!(matches!(refused(Tar::new().symlink("a", "")), EntryError::Field { field: "link" }));
 }
 
@@ -198,10 +206,12 @@ fn digest_mismatch_leaves_nothing() {
     let mut files = small_image().oci_files();
     let layer = files.iter_mut().rfind(|(path, _)| path.starts_with("blobs")).expect("blob");
     layer.1[600] ^= 1;
+
     let expected = layer.0.clone();
     let result = test.store.import(&fixture::archive(&files)[..], &ImportOptions::default());
     let Err(ImportError::WrongDigest { entry, .. }) = result else { panic!("{result:?}") };
     assert_eq!(entry, expected);
+
     assert!(test.is_empty() && test.is_tidy());
 }
 
@@ -210,6 +220,7 @@ fn unpack_rejects_wrong_diff_id() {
     let test = TestStore::new();
     let mut parts = small_image();
     parts.config["rootfs"]["diff_ids"][0] = parts.config["rootfs"]["diff_ids"][1].clone();
+
     let image = test.import(&parts.oci_archive());
     assert!(matches!(
         unpack_error(&test, &image, &UnpackLimits::default()),
@@ -281,6 +292,7 @@ fn forged_diff_id_cannot_access_other_layer() {
         .unpack(&test.import(&TestImage::plain("owner:1", vec![private.clone()]).oci_archive()));
     let mut thief = TestImage::plain("thief:1", vec![Tar::new().finish()]);
     thief.config["rootfs"]["diff_ids"] = serde_json::json!([Digest::of(&private)]);
+
     let refused = test.store.unpack(&test.import(&thief.oci_archive()), &UnpackLimits::default());
     assert!(
         matches!(refused, Err(UnpackError::Layer { cause: LayerError::DiffId { .. }, .. })),
@@ -297,6 +309,7 @@ fn size_limit_applies_to_all_layers_combined() {
     let image =
         test.import(&TestImage::stored("two:1", layers.into(), |layer| gzip(&layer)).oci_archive());
     let limits = UnpackLimits { max_bytes: 1 << 20, ..UnpackLimits::default() };
+
     for attempt in ["first attempt", "second attempt, with layers already unpacked"] {
         assert!(
             matches!(test.store.unpack(&image, &limits), Err(UnpackError::TooLarge { .. })),
@@ -313,6 +326,7 @@ fn writes_respect_disk_reserve() {
     let full = test.store.clone().with_reserve(u64::MAX);
     let arrived =
         full.start_ingest().expect("begin").add_blob(&image.layers[0].blob, std::iter::once(b"x"));
+
     for result in [
         format!("{:?}", full.import(&archive[..], &ImportOptions::default())),
         format!("{:?}", full.unpack(&image, &UnpackLimits::default())),
@@ -320,5 +334,6 @@ fn writes_respect_disk_reserve() {
     ] {
         assert!(result.contains("insufficient disk space"), "{result}");
     }
+
     assert!(test.is_tidy());
 }

@@ -48,6 +48,7 @@ fn preserves_metadata() {
     owned.set_uid(999);
     owned.set_gid(70_000);
     owned.set_size(2);
+
     let mut root_dir = header(EntryType::Directory, 0o711);
     root_dir.set_gid(5);
     let layer = Tar::new()
@@ -99,6 +100,7 @@ fn last_duplicate_entry_wins() {
     let (_test, root) = unpack(layer);
     assert_eq!(fs::read(root.join("a")).expect("a"), b"now a file");
     assert_eq!(fs::read(root.join("b/inner")).expect("b"), b"2");
+
     assert_eq!(fs::read(root.join("b/through")).expect("c"), b"4");
 }
 
@@ -122,9 +124,11 @@ fn converts_whiteouts_to_overlayfs_form() {
     let (_test, root) = unpack(layer);
     assert!(is_whiteout(&root.join("d/gone")));
     assert!(!is_opaque(&root.join("d")));
+
     for dir in ["opaque", "replaced", "later", "implied"] {
         assert!(is_opaque(&root.join(dir)), "{dir}");
     }
+
     assert_eq!(fs::read(root.join("file")).expect("file"), b"new");
     let marks = fs::read_dir(&root).expect("list").flatten();
     assert!(
@@ -141,6 +145,7 @@ fn overlayfs_mount_honors_whiteouts() {
         .file("dir/hidden", b"base")
         .file("swapped/hidden", b"base")
         .finish();
+
     let upper = Tar::new()
         .file(".wh.removed", b"")
         .dir("dir/")
@@ -149,9 +154,11 @@ fn overlayfs_mount_honors_whiteouts() {
         .file(".wh.swapped", b"")
         .dir("swapped/")
         .finish();
+
     let test = TestStore::new();
     let image = test.import(&TestImage::plain("a:1", vec![base, upper]).oci_archive());
     let layers = test.store.unpack(&image, &dray_image::UnpackLimits::default()).expect("unpack");
+
     // Use a private mount namespace, so that the mount disappears when the process exits.
     let script =
         r#"mount -t overlay none -o "lowerdir=$1:$2" /mnt && cd /mnt && find . -type f | sort"#;
@@ -161,6 +168,7 @@ fn overlayfs_mount_honors_whiteouts() {
         .output()
         .expect("unshare");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
     assert_eq!(String::from_utf8_lossy(&output.stdout), "./dir/new\n./kept\n");
 }
 
@@ -171,9 +179,11 @@ fn unpacks_ten_thousand_entries() {
         let dir = n / 100;
         tar = tar.file(&format!("dir{dir}/file{n}"), b"content");
     }
+
     let started = std::time::Instant::now();
     let (_test, root) = unpack(tar);
     println!("10,000 entries imported and unpacked in {:?}", started.elapsed());
     assert_eq!(fs::read_dir(&root).expect("list").count(), 100);
+
     assert_eq!(fs::read(root.join("dir99/file9999")).expect("last"), b"content");
 }

@@ -16,6 +16,7 @@ fn concurrent_imports_of_same_image() {
         (0..200).fold(Tar::new(), |tar, n| tar.file(&format!("file{n}"), &[7; 3000])).finish();
     let archive = TestImage::stored("app:1", vec![layer], |layer| gzip(&layer)).oci_archive();
     let start = Barrier::new(8);
+
     std::thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
@@ -30,6 +31,7 @@ fn concurrent_imports_of_same_image() {
             });
         }
     });
+
     assert_eq!(test.store.list().expect("list").len(), 1);
     assert_eq!(fs::read_dir(test.dir.path().join("layers")).expect("list").count(), 1);
     assert!(test.is_tidy());
@@ -67,6 +69,7 @@ fn gc_is_busy_during_import() {
     let mut reader = collecting;
     test.store.import(&mut reader, &ImportOptions::default()).expect("import");
     assert!(reader.refused > 0);
+
     test.store.collect_garbage().expect("idle again");
 }
 

@@ -64,6 +64,7 @@ pub(crate) fn check(freezer: &Freezer) -> Result<(), HookRefusal> {
             )));
         }
     }
+
     Ok(())
 }
 
@@ -84,6 +85,7 @@ fn program(types: &BtfTypes) -> Option<[u64; 22]> {
     use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, LOAD_SHORT, MOVE, SET, STORE};
     const STACK: u8 = 10;
     const TASK_REGISTERS: i32 = 175;
+
     let task = |member| types.offset("task_struct", member);
     let set = types.offset("sigpending", "signal")?;
     Some([
@@ -128,11 +130,13 @@ mod tests {
         kill(pid, Signal::SIGSTOP)
             .and_then(|()| waitpid(pid, Some(WaitPidFlag::WUNTRACED)))
             .unwrap();
+
         let stopped = find(program, pid.as_raw());
         kill(pid, Signal::SIGSTOP).unwrap();
         let twice = find(program, pid.as_raw());
         child.kill().unwrap();
         child.wait().unwrap();
+
         assert_eq!([stopped, twice].map(|found| found.unwrap().is_some()), [false, true]);
     }
 }

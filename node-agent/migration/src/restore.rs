@@ -143,6 +143,7 @@ pub fn prepare(
         *number = Some(copy.as_raw_fd());
         inherit.push(copy);
     }
+
     let mut pid_namespace = None;
     if spec.shares == Some(SharedNamespaces::Processes) {
         // CRIU needs a PID namespace to join, but the shared one does not exist yet. Give it its
@@ -151,6 +152,7 @@ pub fn prepare(
         pid_namespace = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
         inherit.push(own.into());
     }
+
     let environment =
         CriuEnvironment { cgroups: spec.cgroups.clone(), inherit, ..CriuEnvironment::default() };
     let binds =
@@ -159,6 +161,7 @@ pub fn prepare(
         .start_jailed(environment, &binds)
         .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
     vmas::prepare();
+
     Ok(PreparedRestore {
         spec,
         session,
@@ -223,9 +226,11 @@ impl PreparedRestore {
             manifest.locks.clear();
             remove_shared_state(&self.spec)?;
         }
+
         deleted::hand_over(&self.spec, &self.memfds)?;
         dray_criu::ghosts::merge_duplicates(&self.spec.images)?;
         dray_criu::executables::separate_from_paths(&self.spec.images)?;
+
         let added_restrictions = match &self.spec.security_context {
             Some(security) => validation::validate_images(&self.spec, security, &manifest)?,
             None => BTreeSet::new(),
@@ -233,18 +238,21 @@ impl PreparedRestore {
         if !is_x86_feature_detected!("xsave") {
             dray_criu::registers::remove_xsave(&self.spec.images)?;
         }
+
         clear_parent_death_signals(&self.spec.images)?;
         let (memfds, seals) = memfds::hand_over(
             &self.spec,
             self.pid().cast_signed(),
             std::mem::take(&mut self.memfds),
         )?;
+
         separate_offsets(&self.spec.images)?;
         dray_criu::zombies::leave_dead_sessions(&self.spec.images)?;
         let images = open_detached(&self.spec.images).path_context("open", &self.spec.images)?;
         let logs = open_detached(&self.spec.logs).path_context("open", &self.spec.logs)?;
         let mut inherited = inherited(&manifest.stdio, self.stdio);
         inherited.extend(self.pid_namespace.take().into_iter().chain(memfds));
+
         let request = request(&self.spec, inherited, images.as_raw_fd(), logs.as_raw_fd());
         let log = self.spec.logs.join(RESTORE_LOG_FILE);
         let checkpoint = RestoreInputs {
@@ -255,6 +263,7 @@ impl PreparedRestore {
             added_restrictions,
             cgroups: manifest.cgroups,
         };
+
         let mut run = RestoreRun::new(
             &self.spec,
             checkpoint,
@@ -318,5 +327,6 @@ fn request(spec: &RestoreSpec, inherit_fd: Vec<InheritFd>, images: i32, logs: i3
         tcp_close: Some(spec.connections == TcpRestoreMode::Close),
         ..CriuOptions::common(images, logs, RESTORE_LOG_FILE, spec.log_level.number())
     };
+
     CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Restore) }
 }

@@ -42,11 +42,13 @@ fn dump_and_kill(container: &mut Container) -> SealedStore {
         Ok(carried.collect::<ExcludedMemory>())
     };
     dump_with(container, &mut take);
+
     eprintln!(
         "{} KiB stored, {} KiB in images",
         store.bytes() >> 10,
         images_bytes(&container.images()) >> 10
     );
+
     store.seal().expect("seal")
 }
 
@@ -92,6 +94,7 @@ impl PreCopy {
             store.remove_process(found.process);
             *stored = Ranges::new();
         }
+
         store.drop_pages(found.process, &found.dropped(stored)).expect("drop");
         let files = tracker.files(found.pid);
         let mut keep = |batch: PageBatch<'_>| {
@@ -106,6 +109,7 @@ impl PreCopy {
         store.drop_pages(found.process, &zero).expect("drop");
         store.set_excluded(found.process, found.mappings.clone()).expect("within the range limit");
         *stored = stored.intersect(&found.present).subtract(&zero).union(&delivered);
+
         delivered.pages()
     }
 }
@@ -137,8 +141,10 @@ fn restore(
             }
             pager = Some(started);
         }
+
         Ok(())
     })?;
+
     Ok((restored, pager.expect("a post-restore notification")))
 }
 
@@ -162,9 +168,11 @@ fn dump_and_restore(mib: usize, times: usize) {
             restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
         eprintln!("{restored:?}");
         assert!(container.rounds.next() > before);
+
         let filled = report(&mut pager);
         eprintln!("{filled:?}");
         assert!(matches!(filled, PagerReport::Filled { .. }));
+
         container.rounds.next();
     }
 }
@@ -198,24 +206,29 @@ fn precopy_and_restore(container: &mut Container) -> [u64; 2] {
         .with_files(Default::default());
     let mut copy = PreCopy { tracker, store: new_store(), stored: BTreeMap::new() };
     let (_, first) = copy.round(false);
+
     for _ in 0..3 {
         container.rounds.next();
         copy.round(false);
     }
+
     let mut last = 0;
     dump_with(container, &mut || {
         let (carried, sent) = copy.round(true);
         last = sent;
         Ok(carried)
     });
+
     eprintln!(
         "{first} pages in the first round, {last} in the last, {} bytes of images",
         images_bytes(&container.images())
     );
+
     let store = copy.store.seal().expect("seal");
     let (_, mut pager) = restore(container, store).unwrap_or_else(|error| panic!("{error}"));
     assert!(matches!(report(&mut pager), PagerReport::Filled { .. }));
     container.rounds.next();
+
     [first, last]
 }
 
@@ -254,6 +267,7 @@ fn guard_pages_are_restored() {
         eprintln!("skipped: this kernel has no guard pages");
         return;
     }
+
     for what in [holding::GUARDED, holding::SHARED_GUARDED] {
         dump_and_restore_holding(what);
         let mut container = Container::holding(what, &|_| {});
@@ -308,15 +322,18 @@ fn unmapped_stored_pages_fail_the_restore() {
     let at_dump = |container: &Container| container.rounds_on_disk();
     let store = dump_and_kill(&mut container);
     assert!(at_dump(&container) >= before);
+
     let mut wrong = PageStore::create(&env::temp_dir(), 1 << 20).expect("a store");
     wrong.write(1, 0x10_0000, &[1; 4096]).expect("store");
     wrong
         .set_excluded(1, [Span { start: 0x10_0000, end: 0x20_0000 }].into_iter().collect())
         .expect("within the range limit");
+
     let on_disk = at_dump(&container);
     let refused = restore(&mut container, wrong.seal().expect("seal"));
     assert!(refused.unwrap_err().contains("no suitable mapping"));
     assert_eq!(at_dump(&container), on_disk, "the container must not have run");
+
     let (_, mut pager) = restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
     container.rounds.next();
     assert!(matches!(report(&mut pager), PagerReport::Filled { .. }));

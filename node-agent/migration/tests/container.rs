@@ -87,6 +87,7 @@ fn dump_and_restore(mut container: Container) {
         dump_and_kill(&mut container);
         let at_dump = container.rounds_on_disk();
         assert!(at_dump >= before);
+
         let restored = container.restore(&mut |_| Ok(())).unwrap_or_else(|error| panic!("{error}"));
         eprintln!("{restored:?}");
         assert!(container.rounds.next() >= at_dump);
@@ -95,6 +96,7 @@ fn dump_and_restore(mut container: Container) {
             children(id()).contains(&restored.init.cast_unsigned()),
             "the restored init must be our child"
         );
+
         assert_cgroup_namespace(restored.init);
     }
 }
@@ -129,6 +131,7 @@ fn locks(container: &Container) -> BTreeSet<String> {
             }
         }
     }
+
     found
 }
 
@@ -139,6 +142,7 @@ fn file_locks_are_restored() {
     let before = locks(&container);
     eprintln!("{before:#?}");
     assert_eq!(before.len(), 9, "the workload must hold all test locks");
+
     for _ in 0..2 {
         dump_and_kill(&mut container);
         let mut held = BTreeSet::new();
@@ -161,6 +165,7 @@ fn lost_lock_fails_the_restore() {
     let file = fs::File::options().write(true).open(path).expect("the locked file");
     let lock = locking::range(libc::F_WRLCK, 205, 1);
     fcntl(&file, FcntlArg::F_SETLK(&lock)).expect("a lock");
+
     let refused = container.restore(&mut |_| Ok(())).unwrap_err();
     let expected =
         "failed to reacquire a POSIX write lock of bytes 200 to 209 on /tmp/posix (descriptor 0)";
@@ -168,6 +173,7 @@ fn lost_lock_fails_the_restore() {
     drop(file);
     assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");
     container.restore(&mut |_| Ok(())).unwrap_or_else(|error| panic!("{error}"));
+
     container.rounds.next();
 }
 
@@ -223,12 +229,14 @@ fn kill_agent_after_dump(container: Container) {
         .env("DRAY_TEST_DUMP", serde_json::to_string(&spec).expect("text"))
         .spawn()
         .expect("an agent");
+
     wait_for("the dump to be held", || spec.logs.join("held").exists());
     let held_by: Vec<u32> = children(agent.id()).into_iter().filter(|pid| is_criu(*pid)).collect();
     assert_eq!(held_by.len(), 1, "expected exactly one CRIU process");
     kill_by_pid(agent.id());
     assert_eq!(agent.wait().expect("the agent's exit status").signal(), Some(9));
     wait_for("CRIU to exit", || !held_by.iter().any(|pid| is_criu(*pid)));
+
     assert_resumes(&container);
 }
 
@@ -250,8 +258,10 @@ fn rejected_restore_cleans_up_and_can_be_retried() {
         assert!(refused.unwrap_err().contains("migration aborted"));
         container.init = init.unwrap();
         container.wait_until_gone();
+
         assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");
     }
+
     container.restore(&mut |_| Ok(())).unwrap();
     container.rounds.next();
 }
@@ -262,6 +272,7 @@ fn criu_crash_during_restore_cleans_up() {
     dump_and_kill(&mut container);
     let at_dump = container.rounds_on_disk();
     let mut init = 0;
+
     let failed = container.restore(&mut |notification| {
         if notification.event == CriuEvent::PostRestore {
             init = notification.pid.expect("a pid");
@@ -275,6 +286,7 @@ fn criu_crash_during_restore_cleans_up() {
     container.wait_until_gone();
     assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");
     container.restore(&mut |_| Ok(())).unwrap();
+
     container.rounds.next();
 }
 
@@ -283,11 +295,13 @@ fn freezer_freezes_thaws_and_kills() {
     for top in freezers() {
         let cgroup = fixture::make_cgroup(&top);
         let freezer = Freezer::at(&cgroup).unwrap();
+
         // Count output, not CPU time: a process is reported as frozen just before it leaves its
         // CPU.
         let output = tempfile::tempfile().unwrap();
         let mut counter = Command::new("sh");
         counter.args(["-c", "while :; do echo; done"]).stdout(output.try_clone().unwrap());
+
         let mut counter = counter.spawn().unwrap();
         fs::write(cgroup.join("cgroup.procs"), counter.id().to_string()).unwrap();
         let used = || output.metadata().unwrap().len();
@@ -299,11 +313,13 @@ fn freezer_freezes_thaws_and_kills() {
             freezer.thaw().unwrap();
             wait_for("the counter to run", || used() != before);
         }
+
         freezer.freeze(fixture::TEST_TIMEOUT).unwrap();
         freezer.kill_all().unwrap();
         assert_eq!(counter.wait().unwrap().signal(), Some(9));
         assert!(freezer.pids().unwrap().is_empty());
         fs::remove_dir(&cgroup).unwrap();
+
         assert!(
             freezer
                 .freeze(fixture::TEST_TIMEOUT)
@@ -322,6 +338,7 @@ fn preflight_detects_exec_processes() {
     let clean = inspect();
     assert_eq!((clean.blockers.as_slice(), clean.counts.processes), (&[][..], 2));
     assert!(clean.resident_bytes > 2 << 20);
+
     let inside = format!("{}", container.init);
     let script = r#"echo 0 > "$1"/cgroup.procs; exec nsenter -t "$0" -p -n cat"#;
     let mut exec = Command::new("sh")
@@ -335,6 +352,7 @@ fn preflight_detects_exec_processes() {
     });
     drop(exec.stdin.take());
     exec.wait().unwrap();
+
     wait_for("no blocker", || inspect().blockers.is_empty());
 }
 
@@ -403,6 +421,7 @@ fn images_omit_excluded_memory() {
             let round = container.rounds.next();
             assert!(container.rounds.next() > round);
         }
+
         // Excluding memory must not change the dumped mappings or their flags.
         assert!(mappings[0].len() == 2 && mappings.windows(2).all(|pair| pair[0] == pair[1]));
     }

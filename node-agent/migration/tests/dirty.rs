@@ -58,11 +58,13 @@ impl Target {
         if found.fresh {
             pages.clear();
         }
+
         let there: Ranges =
             pages.keys().map(|at| Span { start: *at, end: at + PAGE_BYTES }).collect();
         for span in found.dropped(&there).iter() {
             forget(pages, span);
         }
+
         let files = tracker.files(found.pid);
         let mut keep = |batch: PageBatch<'_>| {
             tracker.record_sent(found.pid, batch);
@@ -72,6 +74,7 @@ impl Target {
             }
             Ok::<(), Infallible>(())
         };
+
         match read_pages(found.pid, &found.written, &files, &mut keep) {
             Ok(read) => {
                 assert_eq!(read.delivered.union(&read.zero).union(&read.unread), found.written);
@@ -97,11 +100,13 @@ impl Target {
             self.processes.keys(),
             scan.exited
         );
+
         for found in &scan.processes {
             let memory = File::open(format!("/proc/{}/mem", found.pid)).expect("memory");
             let mapped = mapped_files(found.pid);
             let pages = &self.processes[&found.process];
             assert!(pages.keys().all(|at| found.mappings.contains(*at)));
+
             for span in found.mappings.iter() {
                 for start in (span.start..span.end).step_by(1 << 20) {
                     let part = Span { start, end: span.end.min(start + (1 << 20)) };
@@ -180,6 +185,7 @@ fn reports_only_written_pages_as_dirty() {
     let mut program = TestProcess::start("obey");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
+
     let start: u64 = program.line().parse().expect("an address");
     let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
     let first = tracker.scan().expect("scan").processes.remove(0);
@@ -188,6 +194,7 @@ fn reports_only_written_pages_as_dirty() {
         (pages(&first.written, start), pages(&first.present, start), first.fresh),
         (all.clone(), all, true)
     );
+
     for (order, written, present) in [
         ("write 3", Some(3), 32),
         ("write 3", Some(3), 32),
@@ -207,11 +214,13 @@ fn reports_only_written_pages_as_dirty() {
         assert_eq!(pages(&found.written, start), Vec::from_iter(written), "{order}");
         assert_eq!((pages(&found.present, start).len(), found.fresh), (present, false), "{order}");
     }
+
     tracker.mark_dirty(program.pid(), &Ranges::from_iter([Span::new(start, start + 1)]));
     let found = tracker.scan().expect("scan").processes.remove(0);
     assert_eq!(pages(&found.written, start), [0]);
     drop(tracker);
     program.send_line("write 1");
+
     program.expect_line("done");
 }
 
@@ -221,12 +230,14 @@ fn reports_remapped_pages_as_dirty() {
     let mut program = TestProcess::start("move");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
+
     let start: u64 = program.line().parse().expect("an address");
     let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
     tracker.scan().expect("scan");
     tracker.scan().expect("scan");
     program.send_line("move");
     program.expect_line("done");
+
     let all: Vec<u64> = (0..32).collect();
     for written in [all, Vec::new()] {
         let found = tracker.scan().expect("scan").processes.remove(0);
@@ -259,6 +270,7 @@ fn holes_in_shared_memory_cost_nothing() {
     let program = TestProcess::start("sparse");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
+
     let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
     let before = peak_kib().expect("a peak");
     let scan = tracker.scan().expect("scan");
@@ -275,9 +287,11 @@ fn direct_io_pages_stay_dirty_for_a_while() {
     /// Size of the read. Smaller writes don't count, because stopping the process may dirty its
     /// stack.
     const READ_BYTES: u64 = 32 * 4096;
+
     let mut program = TestProcess::start("direct-once");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
+
     let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
     let mut scan = || {
         let started = Instant::now();
@@ -287,6 +301,7 @@ fn direct_io_pages_stay_dirty_for_a_while() {
     let (_, first) = scan();
     assert!(first >= RECHECK_PERIOD, "the first scan must wait for in-flight reads");
     program.send_line("read");
+
     let written = Instant::now();
     while !scan().0 {}
     let mut last = Instant::now();
@@ -294,6 +309,7 @@ fn direct_io_pages_stay_dirty_for_a_while() {
         last = Instant::now();
         assert!(written.elapsed() < 10 * RECHECK_PERIOD, "the pages are never reported as clean");
     }
+
     assert!(last - written >= RECHECK_PERIOD, "{:?}", last - written);
 }
 
@@ -304,17 +320,20 @@ fn soft_dirty_scan_resumes_all_threads() {
     let program = TestProcess::start("mutate");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
+
     let mut tracker = DirtyPageTracker::new(DirtyTracking::SoftDirty, cgroup.0.clone());
     for _ in 0..20 {
         tracker.scan().expect("scan");
         thread::sleep(Duration::from_millis(2));
     }
+
     let tasks =
         || std::fs::read_dir(format!("/proc/{}/task", program.pid())).expect("tasks").flatten();
     let ran = |path: &std::path::Path| {
         std::fs::read_to_string(path.join("schedstat")).unwrap_or_default()
     };
     let mut before = Vec::new();
+
     // On a busy host a thread may wait a while for a CPU, but a thread that is still stopped never
     // runs.
     let deadline = Instant::now() + Duration::from_secs(20);
@@ -326,12 +345,14 @@ fn soft_dirty_scan_resumes_all_threads() {
             // A thread that exits between listing and reading would appear stopped forever.
             before.retain(|(ran, _)| !ran.is_empty());
         }
+
         thread::sleep(Duration::from_millis(50));
         // All threads must run, except the test harness's main thread, which is blocked.
         let still = before.iter().filter(|(before, task)| ran(task) == *before).count();
         if still <= 1 && before.len() >= 4 {
             break;
         }
+
         assert!(
             Instant::now() < deadline,
             "{still} of these threads have not run since: {before:?}"
@@ -345,6 +366,7 @@ fn unstoppable_thread_delays_scan_only_briefly() {
     let program = TestProcess::start("blocked");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
+
     let mut tracker = DirtyPageTracker::new(DirtyTracking::SoftDirty, cgroup.0.clone());
     tracker.scan().expect("scan");
     let scan = || {
@@ -368,6 +390,7 @@ fn track_and_compare(engine: DirtyTracking, rounds: u32, role: &str) {
     let program = TestProcess::start(role);
     let cgroup = Cgroup::make();
     cgroup.take(&program);
+
     let mut tracker =
         DirtyPageTracker::new(engine, cgroup.0.clone()).with_files(Default::default());
     let mut target = Target::default();
@@ -377,10 +400,12 @@ fn track_and_compare(engine: DirtyTracking, rounds: u32, role: &str) {
         if frozen {
             cgroup.freeze();
         }
+
         if round % 3 == 0 {
             // Simulate an abandoned freeze attempt, whose scan is never completed.
             tracker.scan_dirty_bits().expect("partial scan");
         }
+
         let scan = tracker.scan().expect("scan");
         target.apply(&scan, &mut tracker, frozen);
         if frozen {
@@ -389,8 +414,10 @@ fn track_and_compare(engine: DirtyTracking, rounds: u32, role: &str) {
             eprintln!("round {round}: {last} processes, {} pages sent", target.sent);
             cgroup.0.thaw().expect("thaw");
         }
+
         thread::sleep(Duration::from_millis(3));
     }
+
     eprintln!("{} pages sent, {last} processes at the last freeze", target.sent);
     let state = procfs::process::Process::new(program.pid())
         .and_then(|process| process.stat())

@@ -44,6 +44,7 @@ fn start_with_half_missing(scenario: &str) -> (Subject, PageStore, SourcePages) 
             pages.keys().map(|page| Span { start: *page, end: page + PAGE_BYTES }).collect();
         store.mark_missing(*process, &missing).expect("mark pages as missing");
     }
+
     (subject, store, source)
 }
 
@@ -91,6 +92,7 @@ fn answer(
         } else {
             PageResponse::Pages { process, address, bytes }
         };
+
         retry_would_block(|| match line.send_response(supply) {
             // The pager disconnects when it has all pages or gets a new connection.
             Err(cause)
@@ -133,6 +135,7 @@ fn run_postcopy(scenario: &str) {
     let (mut subject, store, source) = start_with_half_missing(scenario);
     let (mut pager, first) = attached(&subject, store, &source);
     subject.go();
+
     let second = serve_pages(connect(&pager), source, usize::MAX);
     subject.assert_success();
     let PagerReport::Filled { pages, .. } = next(&mut pager) else {
@@ -181,9 +184,11 @@ fn full_socket_buffer_does_not_disconnect() {
     let narrow =
         connect_by(&pager, |line| setsockopt(line, sockopt::SndBuf, &1).expect("a small buffer"));
     subject.go();
+
     let second = serve_pages(narrow, source, usize::MAX);
     subject.assert_success();
     assert!(matches!(next(&mut pager), PagerReport::Filled { .. }));
+
     let urgent =
         first.join().expect("page server thread") + second.join().expect("page server thread");
     assert!(urgent > 0, "expected at least one urgent request");
@@ -198,6 +203,7 @@ fn exited_children_release_their_descriptors() {
     let mut pager =
         Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     let line = connect(&pager);
+
     let server = thread::spawn(move || {
         while let Some(want) = retry_would_block(|| line.recv_request()) {
             if want.urgent {
@@ -205,10 +211,12 @@ fn exited_children_release_their_descriptors() {
             }
         }
     });
+
     assert_eq!(next(&mut pager), PagerReport::Ready);
     subject.go();
     subject.assert_success();
     assert!(matches!(next(&mut pager), PagerReport::Filled { .. }));
+
     server.join().expect("page server thread");
 }
 
@@ -229,9 +237,11 @@ fn lost_memory_never_reads_as_zeros() {
     let line = connect(&pager);
     subject.go();
     retry_would_block(|| line.send_response(PageResponse::Lost { reason: "node-1 is lost" }));
+
     let PagerReport::Failed { message } = next(&mut pager) else {
         panic!("the pager should have failed")
     };
+
     assert_eq!(message, "the container's memory is lost: node-1 is lost");
     thread::sleep(Duration::from_millis(200));
     assert_eq!(
@@ -256,6 +266,7 @@ fn pager_exits_when_processes_are_killed() {
 /// Returns the pager's final report and its peak RSS in MiB.
 fn with_scattered_pages(scenario: &str) -> (PagerReport, i64) {
     use nix::sys::resource::{UsageWho, getrusage};
+
     let mut subject = Subject::start(scenario);
     let mut store = subject.take_memory();
     let maps = procfs::process::Process::new(subject.pids[0])
@@ -263,6 +274,7 @@ fn with_scattered_pages(scenario: &str) -> (PagerReport, i64) {
         .expect("maps");
     let is_large = |(start, end): &(u64, u64)| end - start >= scenarios::UNTOUCHED_BYTES as u64;
     let (start, end) = maps.iter().map(|map| map.address).find(is_large).expect("a large mapping");
+
     // The kernel may have merged the mapping with its neighbors.
     let pages = (start + (8 << 20)..end - (8 << 20))
         .step_by(2 * 4096)
@@ -270,10 +282,12 @@ fn with_scattered_pages(scenario: &str) -> (PagerReport, i64) {
     store
         .mark_missing(subject.pids[0].cast_unsigned(), &pages.collect())
         .expect("mark pages as missing");
+
     let mut pager =
         Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     assert_eq!(next(&mut pager), PagerReport::Ready);
     subject.go();
+
     let report = next(&mut pager);
     drop(pager);
     (report, getrusage(UsageWho::RUSAGE_CHILDREN).expect("usage").max_rss() >> 10)

@@ -43,9 +43,11 @@ fn round_trip(tree: &Path) -> (TempDir, FileRoundStats) {
     assert_eq!(sent, arrived);
     assert_eq!(sent.stream_bytes, stream.len() as u64);
     assert_same(copy.path(), tree);
+
     let mut again = Vec::new();
     send_all(copy.path(), &mut again).unwrap();
     assert!(again == stream, "equal trees must produce equal streams");
+
     (copy, sent)
 }
 
@@ -82,11 +84,13 @@ fn preserves_all_file_types() {
     lchown(at("symlink"), Some(7), Some(8)).unwrap();
     fs::write(at("empty"), b"").unwrap();
     fs::write(at("capable"), b"#!").unwrap();
+
     set_attribute(
         &at("capable"),
         "security.capability",
         b"\x01\0\0\x02\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
     );
+
     set_attribute(&at("capable"), "user.comment", b"\0\xff");
     fs::write(at("name \u{1F980}\n\\"), b"odd").unwrap();
     round_trip(tree.path());
@@ -102,6 +106,7 @@ fn preserves_hard_links() {
     fs::hard_link(at("two"), at("dir/three")).unwrap();
     symlink("x", at("link")).unwrap();
     fs::hard_link(at("link"), at("dir/same-link")).unwrap();
+
     let (copy, summary) = round_trip(tree.path());
     assert_eq!(summary.data_bytes, 300_000);
     assert_eq!(fs::metadata(copy.path().join("two")).unwrap().nlink(), 3);
@@ -114,6 +119,7 @@ fn preserves_holes() {
     file.set_len(64 << 20).unwrap();
     file.write_all_at(&[1; 5000], 20 << 20).unwrap();
     file.write_all_at(&[2; 5000], 40 << 20).unwrap();
+
     let (copy, summary) = round_trip(tree.path());
     assert!(summary.data_bytes < 100_000, "{summary:?}");
     let used = fs::metadata(copy.path().join("sparse")).unwrap().blocks() * 512;
@@ -156,6 +162,7 @@ fn handles_maximum_size_sparse_files() {
     for name in ["a", "b", "c"] {
         File::create(mounted.0.join(name)).unwrap().set_len(i64::MAX.unsigned_abs()).unwrap();
     }
+
     let mut source = TreeSender::open(&mounted.0).unwrap();
     assert_eq!(source.pending().unwrap().send_bytes, u64::MAX);
     let sent = source.send(std::io::sink(), TreeState::Frozen, &[]).unwrap();
@@ -174,9 +181,11 @@ fn rejects_tree_over_path_size_limit() {
         mkdirat(&directory, &long, all).unwrap();
         directory = openat(&directory, &long, OFlags::DIRECTORY, Mode::empty()).unwrap();
     }
+
     for number in 0..70_000 {
         mknodat(&directory, number.to_string(), FileType::RegularFile, all, 0).unwrap();
     }
+
     drop(directory);
     let refused = TreeSender::open(&mounted.0).unwrap().pending();
     assert!(matches!(refused, Err(TreeSendError::TooMany)), "{refused:?}");
@@ -190,6 +199,7 @@ fn rejects_oversized_extended_attributes() {
     for number in 0..40 {
         set_attribute(&mounted.0.join("file"), &format!("trusted.{number}"), &[1; 1 << 16]);
     }
+
     let refused = TreeSender::open(&mounted.0).unwrap().send(std::io::sink(), TreeState::Live, &[]);
     assert!(
         matches!(&refused, Err(TreeSendError::Attributes { path }) if path == Path::new("file")),
@@ -229,10 +239,12 @@ fn create_leaf(root: &Path, leaf: &Leaf) {
     if fs::create_dir_all(path.parent().unwrap()).is_err() || path.exists() {
         return;
     }
+
     match leaf.length {
         Some(length) => fs::write(&path, vec![leaf.path[0]; length]).unwrap(),
         None => fs::create_dir(&path).unwrap(),
     }
+
     lchown(&path, Some(leaf.owner), Some(leaf.owner / 2)).unwrap();
     fs::set_permissions(&path, Permissions::from_mode(leaf.mode)).unwrap();
     set_mtime(&path, leaf.seconds);

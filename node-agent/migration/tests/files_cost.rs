@@ -41,6 +41,7 @@ impl Pair {
         let sent = self.source.send(&mut stream, state, &[]).unwrap();
         let done = now();
         self.target.apply(stream.as_slice()).unwrap();
+
         let [look, send, apply] = [scanned - started, done - scanned, now() - done];
         let FileRoundStats { entries, stream_bytes, .. } = sent;
         let expected = pending.send_bytes;
@@ -48,6 +49,7 @@ impl Pair {
             "{name:24} look {look:>8.1?} send {send:>8.1?} apply {apply:>8.1?} \
              {stream_bytes:>10} bytes ({expected} expected) in {entries} entries"
         );
+
         sent
     }
 
@@ -69,6 +71,7 @@ fn create_files(path: &Path, files: usize, bytes: usize) {
         fs::create_dir_all(&directory).unwrap();
         fs::write(directory.join(format!("{number:06}")), &data).unwrap();
     }
+
     // Wait until the timestamps have settled, so that no file is reread for being recently changed.
     thread::sleep(Duration::from_millis(2100));
 }
@@ -85,6 +88,7 @@ fn measure(files: usize, bytes: usize, changed: &[usize]) {
         "{files} files of {bytes} bytes, {} changed by 8 KiB before each later round",
         changed.len()
     );
+
     let mut pair = Pair::of(tree.path());
     let first = pair.round("first", TreeState::Live);
     assert_eq!(first.data_bytes, (files * bytes) as u64);
@@ -93,14 +97,17 @@ fn measure(files: usize, bytes: usize, changed: &[usize]) {
     for number in changed.iter() {
         modify_file(tree.path(), *number, 1);
     }
+
     pair.round("live", TreeState::Live);
     pair.sync();
     for number in changed.iter() {
         modify_file(tree.path(), *number, 2);
     }
+
     let last = pair.round("frozen", TreeState::Frozen);
     assert!(last.data_bytes <= 65_536 * changed.len() as u64);
     pair.round("frozen, after the dump", TreeState::Frozen);
+
     pair.sync();
 }
 

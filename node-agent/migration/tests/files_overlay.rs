@@ -37,11 +37,13 @@ fn map() {
     fs::write("/data/upper", vec![1; 50_000]).unwrap();
     let mut mappings =
         ["/data/lower", "/data/upper"].map(|path| Mapping::new(Path::new(path)).unwrap());
+
     // The file remains reachable through its hard link.
     fs::remove_file("/data/lower").unwrap();
     let mut poke = |value| mappings.iter_mut().for_each(|mapping| mapping.poke(20_000, value));
     poke(1);
     print_line("ready");
+
     for _ in std::io::stdin().lines() {
         poke(2);
         print_line("poked");
@@ -61,9 +63,11 @@ impl Overlay {
         let here = at("lower").join(myself.strip_prefix("/").unwrap());
         fs::create_dir_all(here.parent().unwrap()).unwrap();
         fs::copy(&myself, here).unwrap();
+
         for name in ["upper", "work", "merged", "lower/data"].iter() {
             fs::create_dir_all(at(name)).unwrap();
         }
+
         fs::write(at("lower/data/lower"), vec![1; 50_000]).unwrap();
         let lower = at("lower");
         let upper = at("upper");
@@ -72,9 +76,11 @@ impl Overlay {
         let upper = upper.display();
         let work = work.display();
         let options = format!("lowerdir={lower}:/usr,upperdir={upper},workdir={work}");
+
         let none = MsFlags::empty();
         mount(Some("overlay"), &at("merged"), Some("overlay"), none, Some(options.as_str()))
             .unwrap();
+
         Self { home }
     }
 
@@ -97,6 +103,7 @@ fn arrives(known: bool) -> bool {
     let mut program = TestProcess::start_under(&["chroot", merged.to_str().unwrap()], "map");
     let tasks = if known { vec![program.pid()] } else { Vec::new() };
     thread::sleep(SETTLE_TIME);
+
     let copy = TempDir::new_in("/var/tmp").unwrap();
     let upper = overlay.at("upper");
     let mut source = TreeSender::open(&upper).unwrap();
@@ -110,6 +117,7 @@ fn arrives(known: bool) -> bool {
             program.expect_line("poked");
         }
     }
+
     ["data/upper", "data/link"].iter().all(|name| {
         let content = fs::read(upper.join(name)).unwrap();
         assert_eq!(content[20_000], 2);

@@ -93,9 +93,11 @@ fn between_rounds(home: &str, seed: u64, rounds: &[u16]) {
         assert_eq!(sent.skipped, 0);
         assert_same(pair.copy.path(), tree.path());
     }
+
     for _ in 0..5 {
         mutator.change();
     }
+
     pair.finish(tree.path());
 }
 
@@ -114,11 +116,13 @@ fn cut_rounds(home: &str, seed: u64, rounds: &[(u16, u32)]) {
         }
         pair.partial_round(*steps);
     }
+
     pair.round(TreeState::Live);
     assert_same(pair.copy.path(), tree.path());
     for _ in 0..5 {
         mutator.change();
     }
+
     pair.finish(tree.path());
 }
 
@@ -136,6 +140,7 @@ fn during_rounds(home: &str, seed: u64) {
     let mut mutator = Mutator::new(tree.path(), seed);
     let mut pair = Pair::of(tree.path());
     let stop = AtomicBool::new(false);
+
     thread::scope(|scope| {
         let mutating = scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
@@ -144,11 +149,13 @@ fn during_rounds(home: &str, seed: u64) {
             // Return the mutator, so that its files are still mapped during the frozen round.
             mutator
         });
+
         let stopping = StopOnDrop(&stop);
         for _ in 0..8 {
             thread::sleep(Duration::from_millis(seed % 20));
             pair.round(TreeState::Live);
         }
+
         drop(stopping);
         let _mutator = mutating.join().unwrap();
         pair.finish(tree.path());
@@ -224,6 +231,7 @@ fn inode_table_shows_every_change() {
         }
         cases.push((mutator, pair, tree));
     }
+
     settle();
 
     for (steps, (mut mutator, mut pair, tree)) in (0..).zip(cases) {
@@ -231,12 +239,14 @@ fn inode_table_shows_every_change() {
         for _ in 0..2 {
             pair.round(TreeState::Live);
         }
+
         for _ in 0..10 {
             mutator.change();
             pair.partial_round(steps % 4);
             pair.round(TreeState::Live);
             assert_same(pair.copy.path(), tree.path());
         }
+
         pair.finish(tree.path());
     }
 }
@@ -269,20 +279,24 @@ fn truncated_stream_poisons_transfer() {
     for number in 0..9 {
         fs::write(tree.path().join(number.to_string()), [number; 5000]).unwrap();
     }
+
     let mut source = TreeSender::open(tree.path()).unwrap();
     let mut stream = Vec::new();
     source.send(&mut stream, TreeState::Live, &[]).unwrap();
+
     for cut in [0, 7, 100, stream.len() / 2, stream.len() - 1] {
         let copy = TempDir::new().unwrap();
         let mut target = TreeReceiver::open(copy.path()).unwrap();
         assert!(matches!(target.apply(&stream[..cut]), Err(TreeApplyError::Receive(_))));
         assert!(matches!(target.apply(stream.as_slice()), Err(TreeApplyError::Poisoned)));
     }
+
     fs::write(tree.path().join("1"), [7; 5000]).unwrap();
     assert!(matches!(
         source.send([0; 99].as_mut_slice(), TreeState::Live, &[]),
         Err(TreeSendError::Send(_))
     ));
+
     assert!(matches!(source.send(Vec::new(), TreeState::Live, &[]), Err(TreeSendError::Poisoned)));
 }
 
@@ -291,9 +305,11 @@ fn file_truncated_in_interrupted_round_is_resent() {
     let tree = TempDir::new().unwrap();
     let file = tree.path().join("file");
     fs::write(&file, [1; 12_288]).unwrap();
+
     let mut pair = Pair::of(tree.path());
     pair.round(TreeState::Live);
     fs::write(&file, [1; 8192]).unwrap();
+
     // Send the root and the file's entry, but none of its content.
     pair.partial_round(2);
     fs::write(&file, [1; 12_288]).unwrap();
@@ -320,6 +336,7 @@ fn rejects_repeated_and_skipped_rounds() {
     for round in &mut rounds {
         source.send(round, TreeState::Live, &[]).unwrap();
     }
+
     for (wrong, found) in [(0, 0), (2, 2)] {
         let copy = TempDir::new().unwrap();
         let mut target = TreeReceiver::open(copy.path()).unwrap();
@@ -348,20 +365,24 @@ fn rest_of_partly_sent_file_stays_pending() {
     let file = tree.path().join("file");
     fs::write(&file, vec![1; 4 << 20]).unwrap();
     fs::write(tree.path().join("later"), b"x").unwrap();
+
     let mut pair = Pair::of(tree.path());
     // The root, the file, and four of its sixteen windows.
     let cut = pair.partial_round(6);
     assert_eq!((cut.data_bytes, cut.skipped), (1 << 20, 1));
     assert_eq!(pair.source.pending().unwrap().send_bytes, (3 << 20) + 1);
+
     assert_eq!(
         pair.source.read_stats().bytes,
         0,
         "partly read files must not count in the read statistics"
     );
+
     let rest = pair.round(TreeState::Live);
     assert_eq!(rest.data_bytes, (3 << 20) + 1);
     assert_eq!(pair.source.read_stats().bytes, (4 << 20) + 1);
     assert_eq!(pair.source.pending().unwrap().send_bytes, 0);
+
     pair.finish(tree.path());
 }
 
@@ -370,10 +391,12 @@ fn pending_estimates_next_round() {
     let tree = TempDir::new().unwrap();
     let file = tree.path().join("file");
     fs::write(&file, vec![1; 1 << 20]).unwrap();
+
     let mut pair = Pair::of(tree.path());
     assert_eq!(pair.source.pending().unwrap().send_bytes, 1 << 20);
     pair.round(TreeState::Live);
     assert_eq!(pair.source.pending().unwrap().send_bytes, 0);
+
     for expected in [1 << 20, 16 << 10] {
         let mut content = fs::read(&file).unwrap();
         content[70_000] += 1;
@@ -394,9 +417,11 @@ fn enforces_size_limit() {
         fs::write(tree.path().join("file"), vec![content; 1 << 20]).unwrap();
         assert_eq!(pair.round(TreeState::Live).data_bytes, 1 << 20);
     }
+
     fs::write(tree.path().join("more"), vec![1; 3 << 20]).unwrap();
     let mut stream = Vec::new();
     pair.source.send(&mut stream, TreeState::Live, &own_pids()).unwrap();
+
     let error = pair.target.apply(stream.as_slice()).unwrap_err();
     assert!(
         matches!(error, TreeApplyError::TooLarge { max_bytes } if max_bytes == 3 << 20),

@@ -43,6 +43,7 @@ fn sleep() {
     let asleep = Instant::now();
     let result = nanosleep(&Timespec { tv_sec: 1, tv_nsec: 0 });
     assert!(matches!(result, NanosleepRelativeResult::Ok), "{result:?}");
+
     let millis = asleep.elapsed().as_millis();
     print_line(if (1000..1400).contains(&millis) {
         "slept".to_owned()
@@ -66,6 +67,7 @@ fn spin() {
     };
     let expected = compute();
     print_line("ready");
+
     loop {
         print_line(if compute() == expected { "good" } else { "corrupted" });
     }
@@ -82,6 +84,7 @@ fn wait() {
             }
         });
     }
+
     print_line("ready");
     loop {
         let sum: u64 = receiver.iter().take(2000).map(|_| 1).sum();
@@ -95,6 +98,7 @@ fn confined() {
     print_line("ready");
     rustix::thread::set_secure_computing_mode(rustix::thread::SecureComputingMode::Strict)
         .expect("seccomp");
+
     let _read = rustix::io::read(io::stdin(), &mut byte);
     let _written = rustix::io::write(io::stdout(), b"> alive\n");
     loop {
@@ -110,6 +114,7 @@ fn filtered() {
         SeccompFilter::new(rules, SeccompAction::Allow, refuse, seccompiler::TargetArch::x86_64);
     let program: BpfProgram = filter.and_then(BpfProgram::try_from).expect("a filter");
     seccompiler::apply_filter(&program).expect("seccomp");
+
     // Exec a single-threaded process, because injection uses the main thread.
     let script = "echo '> ready'; while :; do umask 077; done";
     panic!("{}", Command::new("bash").args(["-c", script]).exec());
@@ -129,6 +134,7 @@ fn injector() {
         }
         made
     });
+
     panic!("the injector was not killed: {:?}", injector.inject(pid));
 }
 
@@ -224,6 +230,7 @@ fn stopped_process_stays_stopped() {
     thread::sleep(Duration::from_millis(20));
     assert_eq!(state(program.pid()), "T");
     kill(pid, Signal::SIGCONT).expect("continue");
+
     for _ in 0..50 {
         program.expect_line("received 2000");
     }
@@ -241,6 +248,7 @@ fn sigstop_is_deferred_until_after_injection() {
     thread::sleep(Duration::from_millis(20));
     assert_eq!(state(program.pid()), "T");
     kill(pid, Signal::SIGCONT).expect("continue");
+
     for _ in 0..50 {
         program.expect_line("received 2000");
     }
@@ -251,6 +259,7 @@ fn no_signal_is_lost() {
     let script = r#"n=0; trap 'n=$((n+1)); echo "> $n"' USR1; cat <&0 & echo "> ready"; while :; do wait; done"#;
     let mut program = TestProcess::spawn(Command::new("sh").args(["-c", script]));
     program.expect_line("ready");
+
     let pid = program.pid();
     thread::scope(|scope| {
         let injections =
@@ -276,6 +285,7 @@ fn passes_descriptors_in_both_directions() {
         fs::read_to_string(format!("/proc/{}/maps", program.pid())).expect("maps").lines().count()
     };
     let mapped = mappings();
+
     let fetched = inject_syscalls(program.pid(), |visit| {
         let number = visit.install_fd(file.as_fd())?;
         let fetched = visit.duplicate_fd(number)?;
@@ -289,6 +299,7 @@ fn passes_descriptors_in_both_directions() {
     });
     let fetched = fetched.unwrap_or_else(|error| panic!("{error:?}"));
     assert_eq!(fetched.metadata().expect("stat").ino(), file.metadata().expect("stat").ino());
+
     let after = fs::read_dir(format!("/proc/{}/fd", program.pid())).expect("fds").count();
     assert_eq!(
         (before, mapped),
@@ -296,6 +307,7 @@ fn passes_descriptors_in_both_directions() {
         "no descriptor or mapping must be left behind"
     );
     program.send_line("go");
+
     program.expect_line("alive");
 }
 
@@ -337,6 +349,7 @@ fn panic_leaves_tracee_running() {
         })
     });
     assert!(panicked.join().is_err());
+
     for _ in 0..50 {
         program.expect_line("received 2000");
     }
@@ -348,11 +361,13 @@ fn rejects_frozen_process() {
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     cgroup.freeze();
+
     let refused = inject_syscalls(program.pid(), inject_getpid);
     cgroup.0.thaw().expect("thaw");
     for _ in 0..50 {
         program.expect_line("received 2000");
     }
+
     assert!(matches!(refused, Err(InjectError::Busy { .. })), "{refused:?}");
 }
 
@@ -365,6 +380,7 @@ fn killed_injector_leaves_tracee_intact() {
     let mut injector = TestProcess::start("injector");
     injector.send_line(&program.pid().to_string());
     injector.expect_line("in between");
+
     // Expected: stdio, the tracee's pidfd and memory, the channel to the parent, and the fetched
     // descriptor.
     assert_eq!(
@@ -374,6 +390,7 @@ fn killed_injector_leaves_tracee_intact() {
     drop(injector);
     wait_for_unblocked_signals(program.pid());
     program.send_line("go");
+
     program.expect_line("alive");
 }
 
@@ -473,6 +490,7 @@ fn assert_tampering_rejected(instructions: &[u8]) {
     let vdso = maps.lines().find(|line| line.ends_with("[vdso]")).expect("a vDSO");
     let start =
         u64::from_str_radix(vdso.split('-').next().expect("a start"), 16).expect("an address");
+
     let called = inject_syscalls(program.pid(), |visit| {
         let mut code = [0; 4096];
         visit.read(start, &mut code)?;
@@ -481,11 +499,13 @@ fn assert_tampering_rejected(instructions: &[u8]) {
         let mut before = vec![0; instructions.len()];
         visit.read(at, &mut before)?;
         visit.write(at, instructions)?;
+
         let called = visit.syscall(libc::SYS_getpid, [0; 6]);
         visit.write(at, &before)?;
         called
     });
     assert!(matches!(called, Err(InjectError::NoInstruction { .. })), "{called:?}");
+
     program.expect_line("received 2000");
 }
 

@@ -40,6 +40,7 @@ fn run_with_pager(scenario: &str) -> (u64, u64) {
     assert_eq!(next(&mut pager), PagerReport::Ready);
     subject.go();
     subject.assert_success();
+
     match next(&mut pager) {
         PagerReport::Filled { pages, faults, ms } => {
             eprintln!(
@@ -116,15 +117,18 @@ fn killed_pager_never_exposes_zeros() {
     let mut pager =
         Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     assert_eq!(next(&mut pager), PagerReport::Ready);
+
     let pager_pid = pager_process();
     nix::sys::signal::kill(
         nix::unistd::Pid::from_raw(pager_pid),
         nix::sys::signal::Signal::SIGKILL,
     )
     .expect("kill");
+
     let PagerReport::Failed { message } = next(&mut pager) else {
         panic!("the pager should have failed")
     };
+
     assert!(message.contains("killed"), "{message}");
     subject.go();
     thread::sleep(Duration::from_millis(300));
@@ -159,6 +163,7 @@ fn rejects_pages_without_mapping() {
     store
         .set_excluded(pid.cast_unsigned(), [Span { start: 0, end: 1 << 47 }].into_iter().collect())
         .expect("within the range limit");
+
     let mut pager =
         Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     let PagerReport::Failed { message } = next(&mut pager) else {
@@ -174,6 +179,7 @@ fn rejects_pages_of_unknown_process() {
     store
         .set_excluded(4711, [Span { start: 0x1000, end: 0x2000 }].into_iter().collect())
         .expect("within the range limit");
+
     let own = i32::try_from(std::process::id()).expect("a pid");
     let mut pager = Pager::start(store.seal().expect("seal"), vec![own]).expect("a pager");
     let PagerReport::Failed { message } = next(&mut pager) else {

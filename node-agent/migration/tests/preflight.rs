@@ -91,6 +91,7 @@ fn unsupported_kernel_objects_are_blockers() {
     ] {
         assert_blocked(what, expected, &nothing);
     }
+
     if perf_events_allowed() {
         assert_blocked("perf", "type perf_event", &nothing);
     }
@@ -101,6 +102,7 @@ fn eventfd_semaphore_is_a_blocker() {
     if !kernel_reports_eventfd_semaphore() {
         return;
     }
+
     let what = "semaphore";
     let mut container = Container::holding(what, &nothing);
     let named = |container: &Container| {
@@ -113,6 +115,7 @@ fn eventfd_semaphore_is_a_blocker() {
         blockers.len() == 1 && blockers[0].contains("an eventfd created with EFD_SEMAPHORE"),
         "{blockers:?}"
     );
+
     // CRIU dumps the eventfd without complaint, but restores it without semaphore mode.
     let undone = dump_and_restore(what, &mut container).expect_err("verification should fail");
     assert!(undone.contains("eventfd-semaphore was 1 and would be lost"), "{undone}");
@@ -160,6 +163,7 @@ fn huge_deleted_file_is_a_blocker_unless_it_is_in_memory() {
         umount(data).unwrap();
         mount(Some("ramfs"), data, Some("ramfs"), MsFlags::empty(), Some("mode=777")).unwrap();
     };
+
     let blockers = |prepare: &dyn Fn(&Path)| {
         let container = Container::holding("huge", prepare);
         let report =
@@ -167,6 +171,7 @@ fn huge_deleted_file_is_a_blocker_unless_it_is_in_memory() {
         report.blockers.iter().map(ToString::to_string).collect::<String>()
     };
     assert!(blockers(&ramfs).contains("the deleted file /data/big of 269484032 bytes"));
+
     assert_eq!(blockers(&nothing), "");
 }
 

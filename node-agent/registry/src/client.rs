@@ -68,6 +68,7 @@ impl RegistryClient {
         let base = base.map_err(|error| {
             RegistryError::Settings(format!("invalid registry host {host:?}: {error}"))
         })?;
+
         // Signature keys are looked up by the literal host, so an alias such as `:0443` must not
         // reach the same registry.
         let with_port = format!(
@@ -75,12 +76,14 @@ impl RegistryClient {
             base.host_str().unwrap_or_default(),
             base.port_or_known_default().unwrap_or_default()
         );
+
         if host != base.authority() && host != with_port {
             return Err(RegistryError::Settings(format!(
                 "registry host {host} must be written as {}",
                 base.authority()
             )));
         }
+
         let mut http = reqwest::Client::builder()
             .user_agent(concat!("dray/", env!("CARGO_PKG_VERSION")))
             .tls_backend_preconfigured(tls::config(&settings.authorities_pem)?)
@@ -88,11 +91,13 @@ impl RegistryClient {
             .https_only(!settings.plain_http)
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
+
         if !settings.proxy.is_empty() {
             let unusable =
                 |_| RegistryError::Settings("invalid proxy URL: expected http://HOST:PORT".into());
             http = http.proxy(Proxy::all(&settings.proxy).map_err(unusable)?);
         }
+
         let scope = String::new();
         let auth = Mutex::new(RequestAuth::Anonymous);
         let http = RedirectingClient {
@@ -187,6 +192,7 @@ impl RegistryClient {
         // Never send credentials to a host that the registry redirected to.
         let needs_auth = response.status() == StatusCode::UNAUTHORIZED
             && self.is_registry_origin(response.url());
+
         let Some(challenge) =
             AuthChallenge::from_response(&response, &self.scope).filter(|_| needs_auth)
         else {
@@ -194,6 +200,7 @@ impl RegistryClient {
         };
         let auth = challenge.authenticate(&self.http, self.settings.login.as_ref()).await?;
         *self.auth.lock().unwrap_or_else(PoisonError::into_inner) = auth;
+
         check_status(self.send_once(url, request()).await?).await
     }
 
@@ -209,6 +216,7 @@ impl RegistryClient {
             self.http.follow(request),
         )
         .await?;
+
         // The registry itself authorized the request, so a presigned URL may have expired. A retry
         // gets a new one.
         if response.status() == StatusCode::FORBIDDEN && !self.is_registry_origin(response.url()) {
@@ -217,6 +225,7 @@ impl RegistryClient {
                 "the registry's storage backend {store} returned 403 Forbidden"
             )));
         }
+
         Ok(response)
     }
 

@@ -126,6 +126,7 @@ fn response_message(status: StatusCode, body: &[u8]) -> String {
         messages.join("; ")
     };
     let text: String = text.trim().chars().take(MAX_MESSAGE_CHARS).collect();
+
     if text.is_empty() || text.starts_with('<') {
         status.to_string()
     } else {

@@ -62,6 +62,7 @@ impl AuthChallenge {
         let Some(bearer) = find("bearer") else {
             return find("basic").map(|_| AuthChallenge::Basic);
         };
+
         let value = |wanted| {
             let found = bearer.params.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
             found.map(|(_, value)| value.to_unescaped())
@@ -74,6 +75,7 @@ impl AuthChallenge {
         url.query_pairs_mut()
             .extend_pairs(value("service").map(|service| ("service", service)))
             .extend_pairs(scopes.map(|scope| ("scope", scope)));
+
         Some(AuthChallenge::Bearer(url))
     }
 

@@ -82,6 +82,7 @@ impl Repository {
                            `skopeo copy --format oci`";
                 return Err(RegistryError::Malformed(why.into()));
             }
+
             let promised =
                 header(&response, "docker-content-digest").and_then(|text| text.parse().ok());
             let bytes = body(response).await?;
@@ -93,6 +94,7 @@ impl Repository {
                 Some(_) | None => Ok(bytes),
             }
         };
+
         self.registry.with_retries(attempt).await
     }
 }
@@ -117,6 +119,7 @@ impl Download<'_> {
             Some(open) => open,
             None => self.open().await?,
         };
+
         let ended = || {
             RegistryError::Interrupted(format!(
                 "blob truncated after {position} of {} bytes",
@@ -126,11 +129,13 @@ impl Download<'_> {
         let mut chunk =
             with_timeout(BODY_IDLE_TIMEOUT, response.chunk()).await?.ok_or_else(ended)?;
         self.response = Some((response, position + chunk.len() as u64));
+
         // A registry without range support resends the blob from the start, so skip what was
         // already delivered.
         let known = usize::try_from(self.offset - position).unwrap_or(usize::MAX);
         chunk.advance(known.min(chunk.len()));
         self.offset += chunk.len() as u64;
+
         Ok(chunk)
     }
 

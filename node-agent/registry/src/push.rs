@@ -36,6 +36,7 @@ impl Repository {
                 )
                 .body(content(file, sent.clone()))
         };
+
         let attempt = || async {
             if !self.has(blob).await? {
                 self.registry.send(Method::PUT, &self.start_upload(blob).await?, &complete).await?;
@@ -84,6 +85,7 @@ impl Repository {
             RegistryError::Malformed("the upload response has no valid Location header".into())
         })?;
         upload_url.query_pairs_mut().append_pair("digest", &blob.digest.to_string());
+
         Ok(upload_url)
     }
 }

@@ -35,6 +35,7 @@ impl RedirectingClient {
             }
             *request.url_mut() = next;
         }
+
         self.execute(request).await
     }
 
@@ -92,6 +93,7 @@ mod tests {
                 (head.contains("hunter2"), head.contains("bytes=5-"))
             })
         });
+
         let http = RedirectingClient { inner: client(), default_port_only: false };
         let request = http
             .inner

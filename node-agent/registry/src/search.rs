@@ -34,6 +34,7 @@ impl RegistryClient {
         if searched.is_ok() || self.host() == DOCKER_HUB {
             return searched;
         }
+
         let names = self.list(self.url("_catalog")?, "repositories").await?;
         Ok(names
             .into_iter()
@@ -58,6 +59,7 @@ impl RegistryClient {
             let next = header(&response, "link")
                 .and_then(|link| url.join(link.split(['<', '>']).nth(1)?).ok());
             let page: Value = serde_json::from_slice(&body(response).await?)?;
+
             names.extend(
                 page[key]
                     .as_array()
@@ -69,6 +71,7 @@ impl RegistryClient {
             let Some(next) = next else { return Ok(names) };
             url = next;
         }
+
         Err(RegistryError::Malformed(format!("the list of {key} exceeds {PAGES_MAX} pages")))
     }
 }

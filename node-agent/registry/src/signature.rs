@@ -73,6 +73,7 @@ impl TrustedKeys {
         let head = format!("DSSEv1 {} {STATEMENT_TYPE} {} ", STATEMENT_TYPE.len(), payload.len());
         let message = [head.as_bytes(), &payload].concat();
         let statement = json(&payload);
+
         let mut signatures =
             items(&envelope["signatures"]).filter_map(|signature| signature["sig"].as_str());
         signatures.any(|signature| self.verify_signature(&message, signature))
@@ -104,6 +105,7 @@ impl Repository {
                 others += 1;
             }
         }
+
         Err(RegistryError::Unsigned(others))
     }
 
@@ -116,16 +118,19 @@ impl Repository {
         names.extend(
             referrers.iter().take(REFERRERS_MAX).map(|referrer| referrer.digest.to_string()),
         );
+
         let mut blobs = Vec::new();
         for name in names {
             blobs.extend(
                 self.find(&name).await?.and_then(|manifest| manifest.layers).unwrap_or_default(),
             );
         }
+
         blobs.retain(|blob| {
             signature_annotation(blob).is_some() || blob.media_type.starts_with(BUNDLE_TYPE)
         });
         blobs.sort_by_key(|blob| blob.size);
+
         Ok(blobs)
     }
 
@@ -185,6 +190,7 @@ mod tests {
             assert_eq!(keys.verify_simple_signing(image, DOCUMENT, SIGNATURE), approved);
             assert_eq!(keys.verify_bundle(image, BUNDLE), approved);
         }
+
         assert!(TrustedKeys::from_pem("no key").is_err());
     }
 }

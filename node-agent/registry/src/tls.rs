@@ -26,6 +26,7 @@ pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryErro
     if roots.add_parsable_certificates(own.clone()).0 == 0 && !authorities_pem.is_empty() {
         return Err(unusable());
     }
+
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let provider = rustls::crypto::ring::default_provider();
     let trust =
@@ -68,6 +69,7 @@ impl ServerCertVerifier for RegistryCertVerifier {
                 if self.own.contains(server) => {}
             verified => verified?,
         }
+
         verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())
     }

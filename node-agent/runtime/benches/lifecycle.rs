@@ -20,6 +20,7 @@ fn main() -> ExitCode {
     if let Some(code) = dispatch(std::env::args_os()) {
         return code;
     }
+
     match measure() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -47,6 +48,7 @@ fn measure() -> Result<()> {
     let image = create_image(&dir.path().join("image"))?;
     let cgroups = CgroupRoot::discover(Path::new(&format!("dray-bench-{}", std::process::id())))?;
     cgroups.ensure()?;
+
     // As on a node, where /run is a tmpfs.
     let run_dir = tempfile::tempdir_in("/dev/shm")?;
     let runtime = Runtime::new(dir.path().join("containers"), run_dir.path())?;
@@ -54,6 +56,7 @@ fn measure() -> Result<()> {
     for round in 0..ROUNDS {
         run(&runtime, &bundle(&runtime, &cgroups, &image, round)?, &mut times)?;
     }
+
     report(&mut times);
     report_shim_memory(&runtime, &bundle(&runtime, &cgroups, &image, ROUNDS)?)?;
     Ok(cgroups.cgroup().remove()?)
@@ -87,11 +90,13 @@ fn run(runtime: &Runtime, bundle: &Bundle, times: &mut StepDurations) -> Result<
     let created = Instant::now();
     let mut events = container.events()?;
     container.start()?;
+
     let started = Instant::now();
     while !matches!(events.next()?.ok_or("shim exited unexpectedly")?, ShimEvent::Exited { .. }) {}
     let ended = Instant::now();
     runtime.delete(&bundle.instance)?;
     times.add([begun, created, started, ended, Instant::now()]);
+
     Ok(())
 }
 
@@ -118,6 +123,7 @@ fn report(times: &mut StepDurations) {
         let median = median(values);
         line.push_str(&format!("{step} {:.1} ms, ", median.as_secs_f64() * 1e3));
     }
+
     println!("{line}median of {ROUNDS}");
 }
 

@@ -223,11 +223,13 @@ impl Bundle {
         let (Some(file), Some(process)) = (&self.secret_env, self.spec.process_mut()) else {
             return Ok(());
         };
+
         nix::sys::prctl::set_dumpable(false)?;
         let own: Vec<String> =
             fs::read_to_string(file)?.split_terminator('\0').map(Into::into).collect();
         let env = crate::spec::environment(process.env().as_deref().unwrap_or_default(), &own);
         process.set_env(Some(env.map_err(|_| io::ErrorKind::InvalidData)?));
+
         Ok(())
     }
 
@@ -270,6 +272,7 @@ impl Bundle {
                 tmpfs: Some(plan),
             });
         }
+
         all
     }
 

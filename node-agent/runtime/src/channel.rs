@@ -100,6 +100,7 @@ impl Channel {
             Err(Errno::ECONNRESET) => peek()?,
             peeked => peeked?,
         };
+
         if length > MESSAGE_BYTES_MAX {
             Err(io::ErrorKind::FileTooLarge.into())
         } else {
@@ -133,11 +134,13 @@ impl Channel {
         let flags = MsgFlags::MSG_CMSG_CLOEXEC;
         let received =
             recvmsg::<UnixAddr>(self.fd.as_raw_fd(), &mut slices, Some(&mut space), flags)?;
+
         for control in received.cmsgs()? {
             if let ControlMessageOwned::ScmRights(raw) = control {
                 fds.extend(raw.into_iter().map(crate::sys::own));
             }
         }
+
         match received.bytes {
             0 => Ok((None, fds)),
             length => Ok((Some(serde_json::from_slice(&buffer[..length])?), fds)),
@@ -157,8 +160,10 @@ pub(crate) fn listen_in(run_dir: &Path) -> io::Result<OwnedFd> {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(cause),
         _gone => {}
     }
+
     let fd = new_socket(SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK)?;
     with_address(run_dir, |address| bind(fd.as_raw_fd(), address))?;
+
     // Write access to the socket grants full control of the container. There is no race, since
     // nobody can connect before `listen`.
     std::fs::set_permissions(run_dir.join(SOCKET_FILE), Permissions::from_mode(0o600))?;

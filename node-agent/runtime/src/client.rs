@@ -133,6 +133,7 @@ impl Runtime {
             let name = entry?.file_name();
             instances.extend(name.to_str().and_then(|text| InstanceId::new(text).ok()));
         }
+
         instances.sort();
         Ok(instances)
     }
@@ -234,6 +235,7 @@ impl Runtime {
         if dir.join(SPEC_FILE).exists() {
             return Err(CreateError::Exists { instance: bundle.instance.clone() });
         }
+
         create_dir(&dir, 0o700)?;
         // A restored init is unprivileged on the host, and must be able to reach the mounts staged
         // under this directory.
@@ -242,6 +244,7 @@ impl Runtime {
             channel::listen_in(&run_dir).path_context("create the shim's socket in", &run_dir)?;
         self.save_bundle(bundle)?;
         self.spawn_shim(&dir, &run_dir, listener)?;
+
         Ok(self.container(&bundle.instance))
     }
 
@@ -252,6 +255,7 @@ impl Runtime {
         let stderr = File::create(&log).path_context("create", &log)?;
         let mut command = self.shim_binary.command("shim");
         command.arg("--instance-dir").arg(dir).arg("--run-dir").arg(run_dir);
+
         let child = command.stdin(listener).stdout(Stdio::null()).stderr(stderr).spawn();
         // Dropping the handle neither kills nor reaps the shim. `delete` reaps it by pidfd, or the
         // host's init does if the agent exits.

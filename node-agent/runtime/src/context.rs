@@ -20,11 +20,13 @@ pub fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refus
     let bounding =
         capability_set(process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref()));
     let filter = bundle.seccomp().map(SeccompFilter::compile).transpose().map_err(refused)?;
+
     let open_files = process
         .rlimits()
         .iter()
         .flatten()
         .find(|limit| limit.typ() == PosixRlimitType::RlimitNofile);
+
     let mounts = plan_mounts(spec.mounts().as_deref().unwrap_or_default()).map_err(refused)?;
     Ok(RestoreSecurityContext {
         ids: bundle.idmap.map(|map| map.extents()).unwrap_or_default(),

@@ -142,6 +142,7 @@ fn copy(job: &str) -> Result<(), Box<dyn Error>> {
             return Err("cannot copy files into a container that has exited".into());
         }
     }
+
     match request {
         CopyRequest::Out { path, follow_link } => {
             // Bypass Rust's line-buffered stdout, which would scan the archive for newlines.
@@ -163,9 +164,11 @@ fn copy_in(path: PathBuf, name: &str, owners: bool) -> io::Result<()> {
             path.display()
         ));
     }
+
     if skipped.len() > SKIPPED_NAMES_MAX {
         print_stderr(&format!("skipped {} devices and named pipes in total", skipped.len()));
     }
+
     Ok(())
 }
 
@@ -174,12 +177,14 @@ fn enter_running(bundle: &Bundle, init: ProcessId) -> Result<(), Box<dyn Error>>
     let user = if bundle.idmap.is_some() { CloneFlags::CLONE_NEWUSER } else { CloneFlags::empty() };
     setns(init.as_fd(), CloneFlags::CLONE_NEWNS | user)?;
     drop_privileges()?;
+
     // Exit with the container, so the helper does not keep its volumes mounted.
     std::thread::spawn(move || {
         while init.wait(Duration::from_secs(3600)).is_ok_and(|ended| !ended) {}
         print_stderr("the container exited during the copy");
         exit_now(1)
     });
+
     Ok(())
 }
 
@@ -194,6 +199,7 @@ fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
             print_stderr(&gone);
         }
     }
+
     let userns = bundle.idmap.map(idmap_namespace).transpose()?;
     let root = rootfs::clone_mount(&bundle.root_dir())?;
     fchdir(&root)?;
@@ -201,6 +207,7 @@ fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
     if let Some(userns) = &userns {
         setns(userns, CloneFlags::CLONE_NEWUSER)?;
     }
+
     drop_privileges()
 }
 

@@ -62,14 +62,17 @@ pub(crate) fn populate_dev(
         };
         create_node(dev, Path::new(name), &node)?;
     }
+
     for name in DIRS {
         let made = mkdirat(dev, name, Mode::from_raw_mode(0o755))
             .and_then(|()| set_owner(dev, Path::new(name), owner, owner));
         made.path_context("create", name)?;
     }
+
     for (name, target) in LINKS {
         symlinkat(target, dev, name).path_context("create", name)?;
     }
+
     extra.iter().try_for_each(|device| create_spec_device(dev, device, owner))
 }
 
@@ -96,12 +99,14 @@ fn create_spec_device(
         LinuxDeviceType::B => FileType::BlockDevice,
         LinuxDeviceType::P | LinuxDeviceType::A => return Err(unsupported()),
     };
+
     for parent in name.ancestors().skip(1).filter(|parent| !parent.as_os_str().is_empty()) {
         match mkdirat(dev, parent, Mode::from_raw_mode(0o755)) {
             Err(rustix::io::Errno::EXIST) => {}
             made => made.path_context("create", parent)?,
         }
     }
+
     let node = DeviceNode {
         file_type,
         mode: device.file_mode().unwrap_or(0o666),

@@ -130,12 +130,14 @@ impl Exec {
         let (control, theirs) = Channel::pair()?;
         let mut command = program.command("container-exec");
         command.stdin(theirs.into_fd()).stdout(Stdio::null()).stderr(Stdio::null());
+
         let helper = command.spawn().context("start the exec helper")?;
         // Close this process's copy of the helper's socket, so that the helper's exit shows as end
         // of stream.
         drop(command);
         let mut exec = Self { stdio: None, control, helper };
         exec.stdio = Some(exec.send_job(job)?);
+
         Ok(exec)
     }
 
@@ -148,6 +150,7 @@ impl Exec {
         self.control
             .send_with(&HelperRequest::Run { job }, &fds)
             .context("send the command to the exec helper")?;
+
         // The container can SIGSTOP the new process before it execs, in which case no reply ever
         // arrives.
         if !wait_readable(&self.control, EXEC_START_TIMEOUT)
@@ -155,6 +158,7 @@ impl Exec {
         {
             return Err(OsError::new("start the command", io::ErrorKind::TimedOut).into());
         }
+
         let (event, fds) =
             self.control.receive_with::<HelperEvent>().context("read the exec helper's reply")?;
         match (event, ours, fds.into_iter().next()) {

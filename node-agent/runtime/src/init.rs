@@ -116,6 +116,7 @@ impl Init<'_> {
         let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
         needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
         close_all_but(&needed).context("close inherited file descriptors")?;
+
         let rootfs = self.receive_rootfs()?;
         if self.bundle.idmap.is_some() {
             // Changing credentials clears the parent-death signal.
@@ -123,10 +124,12 @@ impl Init<'_> {
                 .and_then(|()| set_pdeathsig(Signal::SIGKILL))
                 .context("switch to root in the user namespace")?;
         }
+
         let masked = assemble::assemble(self.bundle, rootfs, self.program)?;
         if let Some(name) = self.bundle.spec.hostname() {
             sethostname(name).context("set the hostname")?;
         }
+
         unshare(CloneFlags::CLONE_NEWCGROUP).context("create a cgroup namespace")?;
         self.connect_stdio().context("set up stdio")?;
         let master = self.bundle.has_terminal().then(allocate_terminal);
@@ -137,6 +140,7 @@ impl Init<'_> {
         self.channel
             .send_with(&InitReport::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
             .context("report to the container's shim")?;
+
         Ok(program)
     }
 
@@ -144,12 +148,14 @@ impl Init<'_> {
         let Some(process) = self.bundle.spec.process() else {
             return Err(Refusal::bad_workload("the OCI spec has no process"));
         };
+
         let program =
             ResolvedCommand::resolve(process, self.bundle.user.as_deref(), self.bundle.seccomp())?;
         if self.bundle.has_terminal() {
             std::os::unix::fs::fchown(io::stdin(), Some(program.uid()), None)
                 .context("change the terminal's owner to the container's user")?;
         }
+
         Ok(program)
     }
 

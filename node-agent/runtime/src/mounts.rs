@@ -149,6 +149,7 @@ fn kind_of(
         let source = source.ok_or_else(|| MountPlanError::Source(destination.to_owned()))?;
         return Ok(MountKind::Bind { source, options: options.bind });
     }
+
     match kind {
         "proc" => Ok(MountKind::Kernel(KernelFs::Proc)),
         "sysfs" => Ok(MountKind::Kernel(KernelFs::Sysfs)),
@@ -199,6 +200,7 @@ impl Options {
                 other => options.data.push(split_data(other)),
             }
         }
+
         options
     }
 }
@@ -238,6 +240,7 @@ mod tests {
                 "/sys/fs/cgroup Cgroup",
             ]
         );
+
         assert_eq!(
             plans[3].data,
             [("mode".into(), Some("1777".into())), ("size".into(), Some("65536k".into()))]
@@ -252,6 +255,7 @@ mod tests {
             "/srv/x",
             &["rbind", "ro", "nosuid", "idmap", "rprivate"],
         ));
+
         assert_eq!(
             plan,
             Ok(MountPlan {

@@ -98,11 +98,13 @@ impl Overlay {
     ) -> Result<OwnedFd, OverlayError> {
         let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)
             .context("open the filesystem context (fsopen)")?;
+
         // Use paths relative to /proc/self/fd: they are short, and they can refer to detached
         // mounts.
         set_current_dir("/proc/self/fd").context("chdir to /proc/self/fd")?;
         name_layers(self, &context)?;
         self.create(&context)?;
+
         let mount =
             fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV);
         Ok(mount.context("create the mount (fsmount)")?)
@@ -135,9 +137,11 @@ impl Overlay {
         };
         set("upperdir", &format!("{writable}/upper"))?;
         set("workdir", &format!("{writable}/work"))?;
+
         for (key, value) in PORTABLE_OPTIONS {
             set(key, value)?;
         }
+
         // With an idmap, host root is unmapped in the upper directory. Mount as the container's
         // root, or the kernel cannot create the work directory and silently makes the mount
         // read-only.

@@ -66,6 +66,7 @@ impl ProcessHandle {
         if !wait_readable(&self.pidfd, timeout)? {
             return Ok(false);
         }
+
         match waitid(
             WaitId::PidFd(self.pidfd.as_fd()),
             WaitIdOptions::EXITED | WaitIdOptions::NOHANG,
@@ -108,10 +109,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let program = dir.path().join(OsStr::from_bytes(b"\xff) R"));
         std::os::unix::fs::symlink("/bin/sleep", &program).expect("a link");
+
         let mut child = std::process::Command::new(program).arg("100").spawn().expect("spawn");
         let found = ProcessId::of(i32::try_from(child.id()).expect("a pid"));
         child.kill().expect("kill");
         child.wait().expect("wait");
+
         assert!(found.is_some());
     }
 
@@ -126,6 +129,7 @@ mod tests {
         process.kill().expect("kill");
         assert!(process.wait(Duration::from_secs(5)).expect("wait"));
         assert_eq!(ProcessId::of(id.pid), None, "the child was not reaped");
+
         let recycled = ProcessHandle {
             id: ProcessId { pid: std::process::id().cast_signed(), ..id },
             ..process

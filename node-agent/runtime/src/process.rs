@@ -91,11 +91,13 @@ impl ResolvedCommand {
             None => Identity::from_spec(process.user()),
         };
         let mut env = process.env().clone().unwrap_or_default();
+
         if let Some(home) =
             identity.home.as_ref().filter(|_| !env.iter().any(|var| var.starts_with("HOME=")))
         {
             env.push(format!("HOME={home}"));
         }
+
         let args = process.args().as_deref().unwrap_or_default();
         let directory = process.cwd().to_string_lossy().into_owned();
         Ok(Self {
@@ -132,9 +134,11 @@ impl ResolvedCommand {
         if !self.no_new_privileges {
             self.seccomp.install()?;
         }
+
         self.capabilities.drop_bounding().context("drop capabilities from the bounding set")?;
         self.become_user().context("change user and groups")?;
         self.capabilities.apply_non_bounding().context("set capabilities")?;
+
         // Change directory after switching users, so that access is checked for the container's
         // user.
         enter_directory(&self.directory)
@@ -143,10 +147,12 @@ impl ResolvedCommand {
         if let Some(bits) = self.umask {
             nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(bits));
         }
+
         if self.no_new_privileges {
             nix::sys::prctl::set_no_new_privs().context("set no-new-privileges")?;
             self.seccomp.install()?;
         }
+
         Ok(())
     }
 
@@ -154,10 +160,12 @@ impl ResolvedCommand {
         let Identity { uid, gid, groups, .. } = &self.identity;
         rustix::thread::set_keep_capabilities(true)?;
         setgroups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
+
         let uid = Uid::from_raw(*uid);
         let gid = Gid::from_raw(*gid);
         setresgid(gid, gid, gid)?;
         setresuid(uid, uid, uid)?;
+
         // Changing credentials clears the parent-death signal.
         nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
         Ok(())

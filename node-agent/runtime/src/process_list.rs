@@ -84,6 +84,7 @@ fn read_process(process: &Process) -> Option<(i32, ProcessInfo)> {
         .replace('\0', " ")
         .trim_end()
         .to_owned();
+
     let facts = ProcessInfo {
         pid: numbers("NSpid:")?.next_back()?.parse().ok()?,
         parent: 0,
@@ -98,6 +99,7 @@ fn read_process(process: &Process) -> Option<(i32, ProcessInfo)> {
         command: if command.is_empty() { format!("[{}]", stat.comm) } else { command },
         program: stat.comm,
     };
+
     Some((stat.ppid, facts))
 }
 

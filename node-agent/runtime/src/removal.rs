@@ -84,6 +84,7 @@ impl Level {
         if let Some(emptied) = self.child.take() {
             remove(self.entries.fd()?, &emptied, AtFlags::REMOVEDIR)?;
         }
+
         while let Some(entry) = self.entries.read() {
             let entry = entry?;
             let name = entry.file_name();
@@ -92,11 +93,14 @@ impl Level {
             {
                 continue;
             }
+
             let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
             let below = openat2(self.entries.fd()?, name, DIRECTORY, Mode::empty(), inside)?;
             self.child = Some(name.to_owned());
+
             return Self::new(below).map(Some);
         }
+
         Ok(None)
     }
 
@@ -110,6 +114,7 @@ impl Level {
                 removed => return removed.map(|()| true),
             }
         }
+
         match remove(directory, name, AtFlags::REMOVEDIR) {
             // rmdir(2) allows either error for a non-empty directory.
             Err(Errno::NOTEMPTY | Errno::EXIST) => Ok(false),

@@ -194,6 +194,7 @@ fn prepare_mount(
             bind(source, *options, idmapped(plan.attributes, userns.filter(|_| options.idmapped)))?
         }
     };
+
     let backing = plan.backing().unwrap_or(MountBacking::Bind);
     steps.attach(plan.destination, backing, mount);
     Ok(())
@@ -240,12 +241,14 @@ fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, O
         | OpenTreeFlags::AT_EMPTY_PATH
         | depth;
     let mount = open_tree(source, "", flags).path_context("open", path)?;
+
     mount_setattr(
         mount.as_fd(),
         MountAttr { propagation: libc::MS_PRIVATE, ..attr },
         MountDepth::Tree,
     )
     .path_context("set mount attributes on", path)?;
+
     Ok(mount)
 }
 
@@ -330,6 +333,7 @@ fn cgroup_mounts(
         push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);
         return Ok(());
     }
+
     // Hide `devices` and `blkio`: their use varies by node, and a container must have the same
     // mounts on every node.
     let shown = cgroup
@@ -345,12 +349,14 @@ fn cgroup_mounts(
         let made = mkdirat(&directory, *name, Mode::from_raw_mode(0o555));
         made.path_context("create", plan.destination.join(name))?;
     }
+
     set_read_only(directory.as_fd(), MountDepth::One)
         .path_context("set the read-only flag on", &plan.destination)?;
     push(plan.destination.clone(), directory);
     for (hierarchy, name) in named {
         push(plan.destination.join(name), bind(&hierarchy.dir, BindOptions::default(), attr)?);
     }
+
     Ok(())
 }
 

@@ -140,10 +140,12 @@ impl Shim {
         if a != "--instance-dir" || b != "--run-dir" {
             return Err(ShimError::Usage);
         }
+
         let listener = detach().context("detach from the agent")?;
         raise_nofile_limit();
         let mut bundle = read_spec(Path::new(dir))?;
         bundle.load_secret_env().context("read the secret environment variables")?;
+
         let own = i32::try_from(std::process::id()).ok().and_then(ProcessId::of);
         let own = own.ok_or(io::ErrorKind::NotFound).context("find the shim process in /proc")?;
         let mut shim = Self {
@@ -168,6 +170,7 @@ impl Shim {
             shutting_down: false,
             shutdown_waiters: Vec::new(),
         };
+
         // Persist the shim's PID right away, so that it can be found and killed even if it never
         // responds.
         shim.persist_state();
@@ -183,14 +186,17 @@ impl Shim {
                 self.run_restore(restore);
             }
         }
+
         if self.shutdown_waiters.is_empty() {
             self.sync_now();
         }
+
         let end = ShimReply::Done { state: Box::new(self.state) };
         // Ignore send errors: a waiter may have disconnected.
         for peer in self.shutdown_waiters.iter() {
             let _ = peer.send(&end);
         }
+
         Ok(())
     }
 
@@ -213,6 +219,7 @@ impl Shim {
         sources.extend(
             self.peers.iter().enumerate().map(|(i, peer)| (PollEvent::Peer(i), peer.as_fd())),
         );
+
         // Subscribers send nothing after subscribing, so a readable socket means a disconnect.
         let subscribers = self.subscribers.iter().enumerate();
         sources.extend(
@@ -221,16 +228,19 @@ impl Shim {
         sources.push((PollEvent::SyncDue, self.sync.as_fd()));
         sources.push((PollEvent::LeaseExpired, self.lease.as_fd()));
         sources.extend(self.init.iter().map(|init| (PollEvent::InitExit, init.as_fd())));
+
         // The pager is handled before init's exit, because it may report the cause of that exit.
         sources.extend(self.paging.descriptors().map(|fd| (PollEvent::Pager, fd)));
         sources.extend(self.restoring.iter().map(|criu| (PollEvent::CriuExit, criu.as_fd())));
         sources.extend(self.output.iter().map(|output| (PollEvent::Output, output.poll_fd())));
+
         let mut fds: Vec<_> =
             sources.iter().map(|(_, fd)| PollFd::new(fd, PollFlags::IN)).collect();
         match poll(&mut fds, None) {
             Err(rustix::io::Errno::INTR) => return Ok(Vec::new()),
             polled => polled?,
         };
+
         let ready = sources.iter().zip(&fds).filter(|(_, fd)| !fd.revents().is_empty());
         Ok(ready.map(|((event, _), _)| *event).collect())
     }
@@ -293,12 +303,14 @@ impl Shim {
 fn detach() -> io::Result<OwnedFd> {
     let listener = take_stdin()?;
     nix::unistd::dup2_stdin(fs::File::open("/dev/null")?)?;
+
     // Fails if the shim is already a process group leader (started from a shell), which is
     // harmless.
     let _leader = nix::unistd::setsid();
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
         survive_signal(signal);
     }
+
     nix::sys::prctl::set_name(c"dray-shim")?;
     // The shim must survive the agent's exit.
     nix::sys::prctl::set_pdeathsig(None)?;

@@ -78,6 +78,7 @@ impl SpecOverrides {
         self.delegate_cgroup = true;
         self.block_pidfds = true;
         self.env.insert(0, "container=dray".to_owned());
+
         for (path, mode) in
             [("/run", "mode=755"), ("/run/lock", "mode=1777"), ("/tmp", "mode=1777")]
         {
@@ -174,25 +175,30 @@ pub fn build_spec(
     {
         return Err(SpecError::Reserved(path.clone()));
     }
+
     let mut spec = Spec::default();
     spec.set_process(Some(process(image, overrides)?));
     spec.set_hostname(overrides.hostname.clone());
+
     if overrides.stdin {
         spec.annotations_mut()
             .get_or_insert_default()
             .insert(STDIN_ANNOTATION.into(), "open".into());
     }
+
     if overrides.delegate_cgroup {
         spec.annotations_mut()
             .get_or_insert_default()
             .insert(DELEGATE_ANNOTATION.into(), "yes".into());
     }
+
     spec.set_mounts(Some(mounts(&overrides.mounts)));
     spec.set_linux(Some(linux(overrides)));
     let mut root = Root::default();
     root.set_path(PathBuf::from("rootfs"));
     root.set_readonly(Some(overrides.read_only_root));
     spec.set_root(Some(root));
+
     Ok(spec)
 }
 
@@ -205,6 +211,7 @@ fn process(image: &ImageConfiguration, overrides: &SpecOverrides) -> Result<Proc
         config.cmd().as_deref(),
         overrides,
     )));
+
     process
         .set_env(Some(environment(config.env().as_deref().unwrap_or_default(), &overrides.env)?));
     let image_cwd =
@@ -214,6 +221,7 @@ fn process(image: &ImageConfiguration, overrides: &SpecOverrides) -> Result<Proc
     process.set_no_new_privileges(Some(!overrides.allow_new_privileges));
     process.set_rlimits(Some(rlimits(&overrides.rlimits)));
     process.set_oom_score_adj(overrides.oom_score_adj);
+
     Ok(process)
 }
 
@@ -260,9 +268,11 @@ fn linux(overrides: &SpecOverrides) -> Linux {
     linux.set_resources(Some(resources(&overrides.limits)));
     linux.set_masked_paths(Some(default_masked_paths()));
     linux.set_readonly_paths(Some(default_readonly_paths()));
+
     let seccomp: Option<LinuxSeccomp> = (!overrides.unconfined).then(default_seccomp);
     let seccomp = if overrides.block_pidfds { seccomp.map(without_pidfds) } else { seccomp };
     linux.set_seccomp(if overrides.allow_rseq { seccomp.map(with_rseq) } else { seccomp });
+
     linux
 }
 
@@ -272,15 +282,18 @@ fn resources(limits: &CgroupLimits) -> LinuxResources {
     cpu.set_shares(limits.cpu_shares);
     cpu.set_quota(limits.cpu_quota_us.map(signed));
     cpu.set_period(limits.cpu_period_us);
+
     let mut memory = LinuxMemory::default();
     memory.set_limit(limits.memory_bytes.map(signed));
     memory.set_reservation(limits.memory_reservation_bytes.map(signed));
+
     let mut pids = LinuxPids::default();
     pids.set_limit(signed(limits.pids.unwrap_or(DEFAULT_PIDS_LIMIT)));
     let mut resources = LinuxResources::default();
     resources.set_cpu(Some(cpu));
     resources.set_memory(Some(memory));
     resources.set_pids(Some(pids));
+
     resources
 }
 
@@ -315,13 +328,16 @@ fn capabilities(overrides: &SpecOverrides) -> Result<LinuxCapabilities, SpecErro
             set.remove(&capability(name)?);
         }
     }
+
     for name in &overrides.add_capabilities {
         set.insert(capability(name)?);
     }
+
     let mut sets = LinuxCapabilities::default();
     sets.set_bounding(Some(set.clone()));
     sets.set_effective(Some(set.clone()));
     sets.set_permitted(Some(set));
+
     // Non-root users inherit no capabilities across exec.
     sets.set_inheritable(None);
     sets.set_ambient(None);

@@ -30,6 +30,7 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
         }
         first = first.max(next.saturating_add(1));
     }
+
     Ok(())
 }
 
@@ -108,6 +109,7 @@ pub(crate) fn mount_setattr(
     let fd = mount.as_raw_fd();
     let path = c"".as_ptr();
     let size = size_of::<MountAttr>();
+
     // SAFETY: the path is a static C string, `attr` a live mount_attr of the size we name.
     let rc =
         unsafe { libc::syscall(libc::SYS_mount_setattr, fd, path, flags, &raw const attr, size) };
@@ -179,20 +181,24 @@ pub(crate) fn set_link(name: &str, up: bool) -> io::Result<()> {
     if name.len() >= request.ifr_name.len() {
         return Err(io::ErrorKind::InvalidInput.into());
     }
+
     for (to, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = byte.cast_signed();
     }
+
     let call = |what, request: &mut libc::ifreq| {
         // SAFETY: both ioctls take an `ifreq`, and `request` outlives the call.
         let done = unsafe { libc::ioctl(socket.as_raw_fd(), what, &raw mut *request) };
         if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     };
     call(libc::SIOCGIFFLAGS, &mut request)?;
+
     let flag = libc::c_short::try_from(libc::IFF_UP).map_err(io::Error::other)?;
     // SAFETY: SIOCGIFFLAGS has just initialized the union's flags field.
     unsafe {
         let flags = &mut request.ifr_ifru.ifru_flags;
         *flags = if up { *flags | flag } else { *flags & !flag };
     }
+
     call(libc::SIOCSIFFLAGS, &mut request)
 }

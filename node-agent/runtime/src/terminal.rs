@@ -22,14 +22,17 @@ pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)
     if !is_ptmx {
         return Err(io::Error::other("/dev/pts/ptmx is not the PTY multiplexer device"));
     }
+
     rustix::io::ioctl_fionbio(&master, false)?;
     unlockpt(&master)?;
+
     // Unlike open(2), this call would keep `O_CLOEXEC` among the open file's flags, where a restore
     // can't put it.
     let slave = ioctl_tiocgptpeer(&master, OpenptFlags::RDWR | OpenptFlags::NOCTTY)?;
     rustix::io::fcntl_setfd(&slave, rustix::io::FdFlags::CLOEXEC)?;
     let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
     tcsetwinsize(&master, size)?;
+
     Ok((master, slave))
 }
 

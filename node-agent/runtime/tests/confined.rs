@@ -23,6 +23,7 @@ fn privileges_are_dropped() {
         "Seccomp:\t2",
     ];
     assert_eq!(log, expected);
+
     let mut bundle = node.script("web@1", script);
     bundle.user = Some("web".into());
     let (_, log) = node.run(&bundle);
@@ -54,9 +55,11 @@ fn seccomp_blocks_forbidden_syscalls() {
         ..sh("exec 2>&1; mount -t tmpfs x /tmp && echo mounted; unshare -m true && echo unshared; \
              true")
     };
+
     for name in ["unshare", "mount"] {
         let _there = symlink("busybox", node.image().join("bin").join(name));
     }
+
     let (_, log) = node.run(&node.bundle("filtered@1", &overrides(false)));
     assert_eq!(
         log,
@@ -76,6 +79,7 @@ fn kernel_paths_are_masked_or_read_only() {
                   /proc/sys/kernel/panic; echo 1 > /proc/irq/default_smp_affinity; mkdir /sys/x; \
                   busybox find /sys/fs/cgroup -name pids.max | while read f; do echo 0 > $f; done";
     let (_, log) = node.run(&node.script("hidden@1", script));
+
     let expected = [
         "0",
         "0",
@@ -84,11 +88,13 @@ fn kernel_paths_are_masked_or_read_only() {
         "mkdir: can't create directory '/sys/x': Read-only file system",
     ];
     assert_eq!(log[..5], expected);
+
     assert!(
         log[5].ends_with("pids.max: Read-only file system"),
         "pids.max must be read-only: {}",
         log[5]
     );
+
     assert_eq!(log.len(), 6, "only the container's own cgroup may be visible: {log:?}");
 }
 
@@ -109,12 +115,14 @@ fn bind_mounts_support_idmap_and_read_only() {
     let data = node.dir.path().join("data");
     std::fs::create_dir(&data).expect("mkdir");
     std::fs::write(data.join("file"), "hello\n").expect("write");
+
     let mount = |destination: &str, options: &[&str]| {
         let value = serde_json::json!({
             "destination": destination, "type": "bind", "source": data, "options": options,
         });
         serde_json::from_value(value).expect("a mount")
     };
+
     let overrides = SpecOverrides {
         mounts: vec![mount("/data", &["rbind", "idmap"]), mount("/ro", &["rbind", "ro", "idmap"])],
         ..sh(
@@ -125,6 +133,7 @@ fn bind_mounts_support_idmap_and_read_only() {
     assert_eq!(exit.code, 0, "{log:#?}");
     assert_eq!(log[..2], ["hello", "sh: can't create /ro/file: Read-only file system"]);
     assert!(log[2].contains(" 0        0 "), "mapped to the container's root: {}", log[2]);
+
     let new = std::fs::metadata(data.join("new")).expect("written through");
     assert_eq!(
         std::os::unix::fs::MetadataExt::uid(&new),
@@ -151,6 +160,7 @@ fn image_symlinks_cannot_escape_root() {
             }
             (other, _) => panic!("{name}: {other:?}"),
         }
+
         let outside = node.dir.path().join("outside");
         assert_eq!(
             std::fs::read_dir(outside).map_or(0, Iterator::count),
@@ -158,12 +168,14 @@ fn image_symlinks_cannot_escape_root() {
             "{name}: a file was created outside the root"
         );
     };
+
     let link = |from: &'static str, to: &'static str| {
         move |node: &Node| {
             std::fs::create_dir_all(node.dir.path().join("outside")).expect("mkdir");
             symlink(to, node.image().join(from)).expect("link");
         }
     };
+
     let refused = |path: &str| {
         format!(
             "cannot safely mount on {path}: the path is or traverses a symbolic link in the image"
@@ -172,6 +184,7 @@ fn image_symlinks_cannot_escape_root() {
     check("proc@1", &link("proc", "/etc"), Some(&refused("/proc")));
     check("dev@1", &link("dev", "../../../../tmp"), Some(&refused("/dev")));
     check("sys@1", &link("sys", "/proc"), Some(&refused("/sys")));
+
     check("plain@1", &link("srv", "../outside"), None);
 }
 
@@ -204,6 +217,7 @@ fn only_default_devices_are_available() {
     for name in ["mknod", "wc"] {
         symlink("busybox", node.image().join("bin").join(name)).expect("link");
     }
+
     let overrides = SpecOverrides { add_capabilities: vec!["MKNOD".into()], ..sh(script) };
     let (_, log) = node.run(&node.bundle("dev@1", &overrides));
     assert_eq!(
@@ -239,6 +253,7 @@ fn host_sees_mapped_owner_ids() {
     node::eventually("the file is written", || {
         PathBuf::from(format!("/proc/{init}/root/file")).exists()
     });
+
     let owner = |path: String| {
         std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(path).expect("there"))
     };
@@ -247,6 +262,7 @@ fn host_sees_mapped_owner_ids() {
         HOST_ID_BASE,
         "host owner of the container's file"
     );
+
     assert_eq!(
         owner(format!("/proc/{init}")),
         HOST_ID_BASE,
@@ -261,6 +277,7 @@ fn rejects_mounts_on_reserved_paths() {
         mounts: vec![scratch_tmpfs(path.as_ref(), None)],
         ..sh("true")
     };
+
     for (number, target) in ["/proc/sys", "/sys/kernel", "/dev", "/"].into_iter().enumerate() {
         assert!(build_spec(&Default::default(), &at(target)).is_err(), "{target}");
         symlink(target, node.image().join(number.to_string())).expect("link");
@@ -275,21 +292,25 @@ fn device_cgroup_blocks_unlisted_devices() {
     let node = Node::new();
     let mut bundle =
         node.script("stray@1", "exec 2>&1; for d in zero ptmx char block; do true </dev/$d; done");
+
     // No driver uses these device numbers, so an open that the cgroup allows fails with a different
     // error.
     let devices = serde_json::json!([
         {"path": "/dev/char", "type": "c", "major": 1, "minor": 200},
         {"path": "/dev/block", "type": "b", "major": 136, "minor": 200},
     ]);
+
     bundle
         .spec
         .linux_mut()
         .as_mut()
         .expect("linux")
         .set_devices(serde_json::from_value(devices).expect("devices"));
+
     let refused = ["char", "block"]
         .map(|name| format!("sh: can't open /dev/{name}: Operation not permitted"));
     assert_eq!(node.run(&bundle).1, refused);
+
     node.cgroups.cgroup().confine_devices().expect("confining devices is idempotent");
 }
 
@@ -309,6 +330,7 @@ fn aggregate_limits_apply_to_unlimited_containers() {
     let (_, log) =
         node.run(&node.script("forks@1", "for n in 1 2 3 4 5 6 7 8 9; do sleep 99 & done"));
     assert!(log.concat().contains("can't fork"), "{log:?}");
+
     // With swap, memory above the limit is swapped out instead of causing an OOM kill.
     let has_swap =
         std::fs::read_to_string("/proc/swaps").is_ok_and(|list| list.lines().count() > 1);

@@ -26,11 +26,13 @@ fn run(
     let Some(ExecStdio::Pipes { stdin, stdout, stderr }) = exec.take_stdio() else {
         panic!("no pipes")
     };
+
     File::from(stdin).write_all(input.as_bytes()).expect("write");
     let mut out = String::new();
     let mut err = String::new();
     File::from(stdout).read_to_string(&mut out).expect("read");
     File::from(stderr).read_to_string(&mut err).expect("read");
+
     (exec.wait().expect("wait"), out, err)
 }
 
@@ -39,6 +41,7 @@ fn exec_shares_container_environment() {
     let node = Node::new();
     let mut bundle = node.script("idle@1", IDLE);
     bundle.user = Some("web".into());
+
     let container = node.start(&bundle);
     let script = "id -u; cat; echo $EXTRA; pwd; ls -d /proc/1; grep -E \
                   'NoNewPrivs|Seccomp:|CapBnd' /proc/self/status; cat /proc/self/cgroup | grep \
@@ -48,6 +51,7 @@ fn exec_shares_container_environment() {
     let (exit, out, err) = run(&node, &container, &request, "input\n");
     assert_eq!(exit, ExecExit { code: 4, signal: None });
     assert_eq!(err, "oops\n");
+
     let lines: Vec<&str> = out.lines().collect();
     assert_eq!(
         lines,
@@ -103,6 +107,7 @@ fn exec_supports_terminal_and_signals() {
     };
     let mut exec = container.exec(&node.runtime, &request).expect("exec");
     let Some(ExecStdio::Terminal { master }) = exec.take_stdio() else { panic!("no terminal") };
+
     let mut master = File::from(master);
     let mut output = String::new();
     let mut until = |master: &mut File, wanted: &str| {
@@ -115,11 +120,13 @@ fn exec_supports_terminal_and_signals() {
     until(&mut master, "/dev/pts/0\r\n33 121\r\n");
     master.write_all(b"hello\n").expect("write");
     until(&mut master, "got hello\r\n");
+
     // Ctrl-C reaches the foreground process of this terminal.
     master.write_all(b"\x03").expect("write");
     assert_eq!(exec.wait().expect("wait"), ExecExit { code: 130, signal: Some(2) });
     let mut exec = container.exec(&node.runtime, &self::request("sleep 100")).expect("exec");
     exec.signal(libc::SIGKILL).expect("signal");
+
     assert_eq!(exec.wait().expect("wait").signal, Some(9));
 }
 
@@ -134,6 +141,7 @@ fn exec_failures_have_clear_errors() {
     };
     assert_eq!(refused(&request("true")), "cannot exec: the container is not running");
     container.start().expect("start");
+
     let missing = ExecRequest { args: vec!["foo".into()], ..ExecRequest::default() };
     assert!(matches!(
         container.exec(&node.runtime, &missing),
@@ -156,6 +164,7 @@ fn exec_cannot_escape_to_host() {
     for number in 3..40 {
         let there = format!("/open/{number}");
         let inside = ExecRequest { cwd: Some(there.clone().into()), ..request("pwd") };
+
         // Every cgroup has this file. "Not executable" (126) instead of "not found" (127) would
         // mean that the lookup reached the host.
         let named =

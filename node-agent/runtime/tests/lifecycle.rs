@@ -29,9 +29,11 @@ fn signal_reaches_init_and_exit_kills_children() {
     let container = node.start(&bundle);
     eventually("the container is ready", || node.log(&bundle) == ["ready"]);
     container.signal(libc::SIGTERM).expect("signal");
+
     let exit = wait_exit(&container);
     assert_eq!((exit.code, node.log(&bundle).last().map(String::as_str)), (5, Some("bye")));
     assert!(bundle.cgroup.pids().expect("pids").is_empty(), "the background process is gone too");
+
     assert!(matches!(container.signal(libc::SIGTERM), Err(RequestError::Refused(_))));
 }
 
@@ -45,13 +47,16 @@ fn new_agent_adopts_container() {
     };
     let other = node.other_agent();
     assert_eq!(other.list().expect("list"), std::slice::from_ref(&bundle.instance));
+
     let Adopted::Live(container, state) = other.adopt(&bundle.instance).expect("adopt") else {
         panic!("not alive")
     };
+
     assert_eq!(
         (state.phase, state.init.map(|init| init.pid)),
         (ContainerPhase::Running, Some(pid))
     );
+
     let before = node.log(&bundle).len();
     eventually("the counter advances", || node.log(&bundle).len() > before);
     container.kill_all().expect("kill");
@@ -60,6 +65,7 @@ fn new_agent_adopts_container() {
     eventually("the shim exits", || {
         matches!(container.status(), Err(RequestError::Connect { .. }))
     });
+
     let Adopted::Dead(Some(state)) = other.adopt(&bundle.instance).expect("adopt") else {
         panic!("not dead")
     };
@@ -72,10 +78,12 @@ fn unreachable_shim_is_not_considered_dead() {
     let node = Node::new();
     let bundle = node.script("unasked@1", FOREVER);
     node.start(&bundle);
+
     let run_dir = node.runtime.instance_run_dir(&bundle.instance);
     let aside = run_dir.with_extension("aside");
     fs::rename(&run_dir, &aside).expect("move");
     std::os::unix::fs::symlink(&run_dir, &run_dir).expect("a link to itself");
+
     let adopted = node.runtime.adopt(&bundle.instance);
     assert!(
         matches!(adopted, Err(AdoptError::Request(RequestError::Transport { .. }))),
@@ -83,6 +91,7 @@ fn unreachable_shim_is_not_considered_dead() {
     );
     fs::remove_file(&run_dir).expect("remove");
     fs::rename(&aside, &run_dir).expect("move back");
+
     assert!(matches!(node.runtime.adopt(&bundle.instance), Ok(Adopted::Live(..))));
 }
 
@@ -93,16 +102,19 @@ fn container_survives_agent_crash() {
     let bundle = node.script("orphan@1", FOREVER);
     let spec = node.dir.path().join("bundle.json");
     fs::write(&spec, serde_json::to_vec(&bundle).expect("json")).expect("write");
+
     let mut agent = Command::new(env!("CARGO_BIN_EXE_dray-container"))
         .arg("run")
         .args([node.dir.path().join("containers"), node.dir.path().join("run"), spec])
         .spawn()
         .expect("an agent");
+
     let instance = bundle.instance.clone();
     let running = || matches!(node.runtime.last_state(&instance), Ok(Some(state)) if state.phase == ContainerPhase::Running);
     eventually("the container runs", running);
     agent.kill().expect("kill -9");
     agent.wait().expect("wait");
+
     let before = node.log(&bundle).len();
     eventually("the counter advances", || node.log(&bundle).len() > before);
     assert!(matches!(node.runtime.adopt(&instance), Ok(Adopted::Live(..))));
@@ -116,6 +128,7 @@ fn lease_expiry_freezes_and_renewal_thaws() {
     let mut events = container.events().expect("events");
     let mut next = || events.next_within(TEST_TIMEOUT).expect("in time").expect("alive");
     assert!(matches!(next(), ShimEvent::State { .. }));
+
     let begun = std::time::Instant::now();
     container.lease(Some(boot_ms() + 150)).expect("lease");
     assert_eq!(next(), ShimEvent::Fenced);
@@ -125,6 +138,7 @@ fn lease_expiry_freezes_and_renewal_thaws() {
     );
     assert!(bundle.cgroup.is_frozen().expect("freezer"));
     assert!(container.status().expect("status").fenced);
+
     let frozen_at = bundle.cgroup.usage().expect("usage").cpu_us;
     container.lease(Some(boot_ms() + 60_000)).expect("lease");
     assert_eq!(next(), ShimEvent::Unfenced);
@@ -132,6 +146,7 @@ fn lease_expiry_freezes_and_renewal_thaws() {
     eventually("the container runs again", || {
         bundle.cgroup.usage().expect("usage").cpu_us > frozen_at
     });
+
     container.lease(None).expect("unlimited lease");
 }
 
@@ -162,11 +177,13 @@ fn expired_lease_does_not_thaw() {
     assert!(
         container.status().expect("status").fenced && bundle.cgroup.is_frozen().expect("freezer")
     );
+
     let mut events = container.events().expect("events");
     let mut next = || events.next_within(TEST_TIMEOUT).expect("in time").expect("alive");
     assert!(matches!(next(), ShimEvent::State { .. }));
     container.lease(Some(0)).expect("lease");
     container.lease(None).expect("lease");
+
     assert_eq!(next(), ShimEvent::Unfenced, "only the unlimited lease may thaw the container");
 }
 
@@ -190,6 +207,7 @@ fn lease_does_not_thaw_paused_container() {
     assert!(!frozen());
     container.pause().expect("pause");
     container.kill_all().expect("a frozen container dies");
+
     assert_eq!(wait_exit(&container).signal, Some(9));
 }
 
@@ -202,10 +220,12 @@ fn container_dies_with_shim() {
     container.shim().expect("query the shim").expect("the shim is running").kill().expect("kill");
     assert!(init.wait(TEST_TIMEOUT).expect("wait"), "init is gone");
     eventually("everything is gone", || bundle.cgroup.pids().expect("pids").is_empty());
+
     let Adopted::Dead(Some(state)) = node.runtime.adopt(&bundle.instance).expect("adopt") else {
         panic!("alive")
     };
     assert_eq!(state.phase, ContainerPhase::Running, "a killed shim cannot record the exit");
+
     node.runtime.delete(&bundle.instance).expect("delete");
 }
 
@@ -217,12 +237,14 @@ fn logs_are_rotated() {
         "i=0; while [ $i -lt 2000 ]; do i=$((i+1)); echo line $i; done; echo err >&2",
     );
     bundle.logs = LogLimits { file_bytes: 20_000, files: 3 };
+
     let (_, newest) = node.run(&bundle);
     assert!(newest.iter().any(|line| line == "line 2000"));
     let dir = node.runtime.instance_dir(&bundle.instance).join("logs");
     let names: BTreeSet<_> =
         fs::read_dir(&dir).expect("logs").map(|e| e.expect("entry").file_name()).collect();
     assert_eq!(names.len(), 3, "{names:?}");
+
     for name in names {
         assert!(fs::metadata(dir.join(name)).expect("log").len() <= 20_000);
     }
@@ -236,6 +258,7 @@ fn leftovers(node: &Node) -> BTreeSet<String> {
         mounts.lines().filter(|mount| mount.contains(&own_dir)).map(str::to_owned).collect();
     let mut dirs: Vec<PathBuf> = node.cgroups.cgroup().dirs().map(Path::to_owned).collect();
     dirs.extend(["containers", "run"].map(|name| node.dir.path().join(name)));
+
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -244,12 +267,14 @@ fn leftovers(node: &Node) -> BTreeSet<String> {
             }
         }
     }
+
     for entry in fs::read_dir("/proc").expect("proc").flatten() {
         let command = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
         if command.contains(&own_dir) {
             traces.insert(command);
         }
     }
+
     traces
 }
 
@@ -259,6 +284,7 @@ fn delete_cleans_up_in_every_phase() {
     let first = node.script("first@1", "true");
     node.run(&first);
     node.runtime.delete(&first.instance).expect("delete");
+
     let before = leftovers(&node);
     let check = |name: &str, script: &str, act: &dyn Fn(&dray_runtime::Container)| {
         let bundle = node.script(name, script);
@@ -270,6 +296,7 @@ fn delete_cleans_up_in_every_phase() {
         assert_eq!(leftovers(&node), before, "{name} leaked resources");
         node.runtime.delete(&bundle.instance).expect("deleting is idempotent");
     };
+
     let start = |container: &dray_runtime::Container| drop(container.start().expect("start"));
     check("created@1", FOREVER, &|_| {});
     check("running@1", FOREVER, &start);
@@ -281,6 +308,7 @@ fn delete_cleans_up_in_every_phase() {
         start(container);
         container.pause().expect("pause");
     });
+
     check("shimless@1", FOREVER, &|container| {
         start(container);
         container
@@ -290,6 +318,7 @@ fn delete_cleans_up_in_every_phase() {
             .kill()
             .expect("kill");
     });
+
     check("files@1", "mkdir -p /a/b; echo x > /a/b/c; chmod 0 /a/b", &|container| {
         start(container);
         wait_exit(container);
@@ -317,14 +346,17 @@ fn subscriber_can_disconnect_during_event() {
     let shim = Pid::from_raw(container.shim().expect("query the shim").expect("a shim").pid());
     container.lease(Some(boot_ms() + 200)).expect("lease");
     kill(shim, Signal::SIGSTOP).expect("stop the shim");
+
     let stat = || fs::read_to_string(format!("/proc/{shim}/stat")).expect("a shim");
     eventually("the shim is stopped", || stat().contains(") T "));
     drop(events);
+
     // When the shim resumes, the subscribers have disconnected and the lease has expired.
     std::thread::sleep(Duration::from_millis(300));
     kill(shim, Signal::SIGCONT).expect("resume the shim");
     while still_there.next_within(TEST_TIMEOUT).expect("in time").expect("the shim is running")
         != ShimEvent::Fenced
     {}
+
     assert!(container.status().expect("the shim is running").fenced);
 }

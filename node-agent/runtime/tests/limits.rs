@@ -18,6 +18,7 @@ fn oom_kill_is_reported() {
     let overrides = limited("exec dd if=/dev/zero of=/dev/null bs=64M count=1", limits);
     let (exit, log) = node.run(&node.bundle("hog@1", &overrides));
     assert_eq!((exit.code, exit.signal, exit.oom), (137, Some(9), true), "{log:#?}");
+
     let bundle =
         node.bundle("enough@1", &limited("dd if=/dev/zero of=/dev/null bs=1M count=1", limits));
     let (exit, _) = node.run(&bundle);
@@ -53,6 +54,7 @@ fn cpu_quota_is_enforced() {
     };
     let bundle = node.bundle("spin@1", &limited("while :; do :; done", limits));
     let container = node.start(&bundle);
+
     let usage = || bundle.cgroup.usage().expect("usage");
     eventually("the container has been throttled for 300 ms", || usage().throttled_us > 300_000);
     let used_us = usage().cpu_us;
@@ -65,6 +67,7 @@ fn cpu_quota_is_enforced() {
     let stat = std::fs::read_to_string(cpu.dir.join("cpu.stat")).expect("cpu.stat");
     let periods = stat.lines().find_map(|line| line.strip_prefix("nr_periods ")).expect("periods");
     let periods: u64 = periods.parse().expect("a number");
+
     // One period may be in progress, and the CPU scheduler grants time in 5 ms slices per CPU.
     assert!(used_us <= (periods + 2) * 20_000 + 10_000, "{used_us} us in {periods} periods");
     container.kill_all().expect("kill");
@@ -97,6 +100,7 @@ fn usage_is_accounted_and_limits_can_be_changed() {
         .apply_limits(&CgroupLimits { memory_bytes: Some(128 << 20), ..CgroupLimits::default() })
         .expect("raise");
     container.kill_all().expect("kill");
+
     wait_exit(&container);
 }
 
@@ -122,6 +126,7 @@ fn io_and_pressure_are_accounted() {
     let container = node.start(&bundle);
     let usage = || bundle.cgroup.usage().expect("usage");
     eventually("CPU pressure is reported", || usage().pressure.expect("accounted").cpu_us > 10_000);
+
     // Cgroup v1 has no I/O accounting.
     eventually("the container has written", || {
         usage().io.is_none_or(|io| io.written_bytes >= 2 << 20)
@@ -129,6 +134,7 @@ fn io_and_pressure_are_accounted() {
     container.kill_all().expect("kill");
     wait_exit(&container);
     node.runtime.delete(&bundle.instance).expect("delete");
+
     assert_eq!(usage(), CgroupUsage::default(), "a deleted cgroup must report no usage");
 }
 
@@ -141,6 +147,7 @@ fn nofile_is_capped_at_host_limit() {
     let (_, log) = node.run(&node.script("files@1", "ulimit -n; ulimit -Hn"));
     let usual = ceiling.min(65_536).to_string();
     assert_eq!(log, [usual.clone(), usual]);
+
     let rlimit = serde_json::json!({ "type": "RLIMIT_NOFILE", "soft": 1_000_000_000, "hard": 1_000_000_000 });
     let rlimits = vec![serde_json::from_value(rlimit).expect("a limit")];
     let overrides = SpecOverrides { rlimits, ..sh("ulimit -n") };
@@ -151,6 +158,7 @@ fn nofile_is_capped_at_host_limit() {
 #[test]
 fn shim_raises_nofile_to_hard_limit() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("limit");
     setrlimit(Resource::RLIMIT_NOFILE, 512, hard).expect("lower our own");
     let node = Node::new();
@@ -162,6 +170,7 @@ fn shim_raises_nofile_to_hard_limit() {
     let files: Vec<&str> = files.split_ascii_whitespace().take(2).collect();
     assert_eq!(files, [hard.to_string(), hard.to_string()]);
     container.kill_all().expect("kill");
+
     wait_exit(&container);
 }
 
@@ -190,5 +199,6 @@ fn cpu_quota_can_change_while_running() {
     bundle.cgroup.set_cpu_quota(before).expect("restore the quota");
     assert_eq!(bundle.cgroup.cpu_quota().expect("quota"), before);
     container.kill_all().expect("kill");
+
     wait_exit(&container);
 }

@@ -83,6 +83,7 @@ fn dump_excluding_memory(
     let checkpoint =
         Checkpoint { dir: tempfile::tempdir().expect("a directory"), memory: Cell::default() };
     std::fs::create_dir(checkpoint.images()).expect("mkdir");
+
     let state = container.hold().expect("hold");
     let spec = DumpSpec {
         shares: None,
@@ -103,6 +104,7 @@ fn dump_excluding_memory(
     assert!(spec.freezer.lock_for_exec().is_err(), "exec must be locked out during a dump");
     held.finish(PostDumpAction::Kill).expect("kill");
     assert_eq!(wait_exit(container).signal, Some(libc::SIGKILL));
+
     checkpoint
 }
 
@@ -178,6 +180,7 @@ fn restore_prepared(
         None => container.restore().expect("restore"),
         Some(memory) => container.restore_with(memory).expect("restore"),
     };
+
     for hook in [RestoreHook::SetupNamespaces, RestoreHook::PostRestore] {
         wait_for_hook(&mut events, hook);
         if hook == wanted {
@@ -185,6 +188,7 @@ fn restore_prepared(
         }
         container.reply_to_hook(hook, true).expect("reply to the hook");
     }
+
     events
 }
 
@@ -220,6 +224,7 @@ fn container_migrates_and_returns() {
     wait_for_hook(&mut events, RestoreHook::PostRestore);
     assert_eq!(b.log(&second).len(), 0, "nothing has run");
     restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+
     let event = events.next_within(TEST_TIMEOUT).expect("in time");
     assert_eq!(event, Some(ShimEvent::Restored { pid }));
     eventually("the container resumes", || b.log(&second).len() > 3);
@@ -228,6 +233,7 @@ fn container_migrates_and_returns() {
         (counted + 1).to_string(),
         "the counter must resume where it stopped"
     );
+
     let carried = format!("/proc/{pid}/root/dev/shm/carried");
     assert_eq!(
         std::fs::read_to_string(carried).expect("the tmpfs contents were transferred"),
@@ -240,6 +246,7 @@ fn container_migrates_and_returns() {
     again.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
     eventually("the container resumes on the first node", || a.log(&third).len() > 3);
     again.kill_all().expect("kill");
+
     assert_eq!(wait_exit(&again).signal, Some(libc::SIGKILL));
 }
 
@@ -255,15 +262,19 @@ fn memory_is_restored_from_page_store() {
             restore_until(node, &first, &second, &checkpoint, RestoreHook::PostRestore);
         assert_eq!(node.log(&second).len(), 0, "nothing has run");
         restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+
         while !matches!(
             events.next_within(TEST_TIMEOUT).expect("in time"),
             Some(ShimEvent::Restored { .. })
         ) {}
+
         eventually("all pages are loaded", || !restored.status().expect("status").loading_pages);
         eventually("the container resumes", || node.log(&second).len() > 3);
         first = second;
+
         container = restored;
     }
+
     container.kill_all().expect("kill");
     assert_eq!(wait_exit(&container).error, None);
 }
@@ -272,11 +283,13 @@ fn memory_is_restored_from_page_store() {
 fn migration_preserves_seccomp_filters() {
     const UNSHARE_LOOP: &str =
         "exec 2>&1; while :; do grep ^Seccomp /proc/self/status; unshare -m true; sleep 0.02; done";
+
     let a = Node::new();
     let b = Node::new();
     for node in [&a, &b] {
         symlink("busybox", node.image().join("bin/unshare")).expect("link");
     }
+
     let (first, container) = start_logging_script(&a, UNSHARE_LOOP);
     let before = a.log(&first)[..3].to_vec();
     assert_eq!(
@@ -287,6 +300,7 @@ fn migration_preserves_seccomp_filters() {
             "unshare: unshare(0x20000): Operation not permitted"
         ]
     );
+
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", UNSHARE_LOOP);
     let (restored, _events) =
@@ -310,6 +324,7 @@ fn log_continues_mid_line() {
         container.flush_output().is_err(),
         "flushing must be rejected while the container runs"
     );
+
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
         let checkpoint = dump_excluding_memory(&container, &first, &mut || {
             container.flush_output().map_err(|error| HookRefusal::because(error.to_string()))?;
@@ -319,12 +334,14 @@ fn log_continues_mid_line() {
         let restored = prepare(node, &first, &second, &checkpoint);
         copy(first.writable_dir.join("logs"), second.writable_dir.join("logs"));
         restore_prepared(&restored, &checkpoint, RestoreHook::PostRestore);
+
         let before = node.log(&second).len();
         restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
         eventually("the container resumes", || node.log(&second).len() > before + 3);
         for (line, number) in node.log(&second).iter().zip(1..) {
             assert_eq!(*line, format!("line {number}"));
         }
+
         first = second;
         container = restored;
     }
@@ -344,15 +361,18 @@ fn pager_crash_kills_container_with_reason() {
         restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     let shim = restored.status().expect("status").shim.pid;
     restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+
     while !matches!(
         events.next_within(TEST_TIMEOUT).expect("in time"),
         Some(ShimEvent::Restored { .. })
     ) {}
+
     assert!(
         restored.status().expect("status").loading_pages,
         "the pager must still be loading pages"
     );
     kill_pager_of(shim);
+
     let exit = wait_exit(&restored);
     assert_eq!(exit.signal, Some(libc::SIGKILL));
     assert!(exit.error.expect("a reason").contains("pager"));
@@ -368,10 +388,12 @@ fn pager_crash_at_hook_aborts_restore() {
     let (restored, mut events) =
         restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     kill_pager_of(restored.status().expect("status").shim.pid);
+
     match events.next_within(TEST_TIMEOUT).expect("in time").expect("alive") {
         ShimEvent::RestoreFailed { message } => assert!(message.contains("pager"), "{message}"),
         other => panic!("{other:?}"),
     }
+
     assert!(restored.reply_to_hook(RestoreHook::PostRestore, true).is_err());
 }
 
@@ -394,21 +416,25 @@ fn rejects_memory_of_unknown_process() {
     let checkpoint = dump_with_store(&container, &first);
     let mut wrong = PageStore::create(&std::env::temp_dir(), 1 << 20).expect("a store");
     wrong.write(4711, 0x1000, &[1; 4096]).expect("store");
+
     wrong
         .set_excluded(
             4711,
             [dray_migration::Span { start: 0x1000, end: 0x2000 }].into_iter().collect(),
         )
         .expect("few");
+
     checkpoint.memory.set(Some(wrong.seal().expect("seal")));
     let second = b.script("count-0@2", COUNTER);
     let (restored, mut events) =
         restore_until(&b, &first, &second, &checkpoint, RestoreHook::SetupNamespaces);
     restored.reply_to_hook(RestoreHook::SetupNamespaces, true).expect("reply to the hook");
+
     match events.next_within(TEST_TIMEOUT).expect("in time").expect("alive") {
         ShimEvent::RestoreFailed { message } => assert!(message.contains("4711"), "{message}"),
         other => panic!("{other:?}"),
     }
+
     assert!(b.log(&second).is_empty(), "nothing has run");
 }
 
@@ -422,13 +448,16 @@ fn restored_container_dies_with_shim() {
     let (container, mut events) =
         restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+
     while !matches!(
         events.next_within(TEST_TIMEOUT).expect("in time"),
         Some(ShimEvent::Restored { .. })
     ) {}
+
     let init = container.init().expect("query the shim").expect("it runs");
     let shim = container.shim().expect("query the shim").expect("it runs");
     shim.kill().expect("kill");
+
     assert!(init.wait(TEST_TIMEOUT).expect("wait"), "the container outlives its shim");
 }
 
@@ -443,12 +472,15 @@ fn abort_at_last_hook_cleans_up() {
         restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     let init = restored.init().expect("query the shim").expect("init exists");
     restored.reply_to_hook(RestoreHook::PostRestore, false).expect("reply to the hook");
+
     let event = events.next_within(TEST_TIMEOUT).expect("in time").expect("alive");
     assert!(matches!(event, ShimEvent::RestoreFailed { .. }), "{event:?}");
     assert!(init.wait(TEST_TIMEOUT).expect("wait"), "init is gone");
+
     let state = restored.status().expect("the shim still responds");
     assert_eq!((state.phase, state.held), (ContainerPhase::Exited, None));
     assert!(second.cgroup.pids().expect("pids").is_empty());
+
     assert!(b.log(&second).is_empty(), "nothing has run");
 }
 
@@ -460,15 +492,18 @@ fn new_agent_replies_to_pending_hook() {
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
     drop(restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore));
+
     let Adopted::Live(container, state) = b.other_agent().adopt(&second.instance).expect("adopt")
     else {
         panic!("the shim is gone")
     };
+
     assert_eq!(
         (state.phase, state.held),
         (ContainerPhase::Restoring, Some(RestoreHook::PostRestore))
     );
     container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+
     eventually("the container resumes", || b.log(&second).len() > 3);
 }
 
@@ -488,6 +523,7 @@ fn expired_lease_blocks_restore() {
     container
         .reply_to_hook(RestoreHook::PostRestore, true)
         .expect("a renewed lease allows the restore");
+
     eventually("the container resumes", || b.log(&second).len() > 3);
 }
 

@@ -21,11 +21,13 @@ fn removes_tree_deeper_than_stack_and_fd_limit() {
     let deep = home.path().join("deep");
     let kept = home.path().join("kept");
     fs::create_dir_all(kept.join("below")).expect("a directory");
+
     let mut directory: OwnedFd = fs::File::open(home.path()).expect("open").into();
     for level in 0..LEVELS {
         let name = if level == 0 { "deep" } else { "down" };
         mkdirat(&directory, name, Mode::RWXU).expect("a directory");
         directory = openat(&directory, name, OFlags::DIRECTORY, Mode::empty()).expect("open");
+
         // Add siblings at some levels, which are found when the directory is reopened.
         if level % 100 == 0 {
             for name in ["a", "z"].iter() {
@@ -34,11 +36,13 @@ fn removes_tree_deeper_than_stack_and_fd_limit() {
             drop(openat(&directory, "a/file", OFlags::CREATE, Mode::empty()).expect("a file"));
         }
     }
+
     // Keeping this open would make the kernel traverse all levels for each removal.
     drop(directory);
     symlink(&kept, deep.join("link")).expect("a link");
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(DESCRIPTORS), ..limit }).expect("a limit");
+
     let remove = move || remove_tree(&deep).map(|()| deep.exists());
     let removed =
         thread::Builder::new().stack_size(STACK_BYTES).spawn(remove).expect("a thread").join();
@@ -46,5 +50,6 @@ fn removes_tree_deeper_than_stack_and_fd_limit() {
     assert!(kept.join("below").exists(), "symlink targets must be kept");
     remove_tree(&home.path().join("none")).expect("a missing directory is not an error");
     remove_tree(&kept).expect("it is removed");
+
     assert_eq!(fs::read_dir(home.path()).expect("list").count(), 0);
 }

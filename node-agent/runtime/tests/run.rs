@@ -14,6 +14,7 @@ fn exit_codes_and_signals_are_recorded() {
         let bundle = node.script(name, script);
         let (exit, _) = node.run(&bundle);
         assert_eq!((exit.code, exit.signal, exit.oom), (code, signal, false), "{script}");
+
         let state = node.runtime.last_state(&bundle.instance).expect("read").expect("a record");
         assert_eq!(
             (state.phase, state.exit),
@@ -24,6 +25,7 @@ fn exit_codes_and_signals_are_recorded() {
     check("zero@1", "exit 0", 0, None);
     check("one@1", "exit 1", 1, None);
     check("seven@1", "exit 7", 7, None);
+
     check("segv@1", "sh -c 'kill -SEGV $$'; exit $?", 139, None);
 }
 
@@ -33,6 +35,7 @@ fn namespaces_isolate_container() {
     let mut overrides = sh("echo $$ /proc/[0-9]*; hostname; id; cat /proc/self/uid_map; grep -vc \
                             :/$ /proc/self/cgroup; ls /sys/class/net; grep -c . /proc/net/unix");
     overrides.hostname = Some("box".into());
+
     let (exit, log) = node.run(&node.bundle("view@1", &overrides));
     assert_eq!(exit.code, 0, "{log:#?}");
     let expected = [
@@ -44,6 +47,7 @@ fn namespaces_isolate_container() {
         "lo",
         "1",
     ];
+
     assert_eq!(log, expected);
 }
 
@@ -72,10 +76,12 @@ fn exec_failures_have_clear_errors() {
             other => panic!("{other:?}"),
         };
         assert_eq!(refusal, Refusal::Program { message: message.into(), code });
+
         let exit = node.runtime.last_state(&bundle.instance).expect("read").expect("a record").exit;
         let exit = exit.expect("exited");
         assert_eq!((exit.code, exit.error.as_deref()), (code, Some(message)));
     };
+
     let args = |args: &[&str]| SpecOverrides {
         args: Some(args.iter().map(|&arg| arg.into()).collect()),
         ..SpecOverrides::default()
@@ -97,11 +103,13 @@ fn missing_interpreter_fails_at_start() {
     std::fs::write(&script, "#!/bin/no-such-shell\n").expect("write");
     std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))
         .expect("chmod");
+
     let bundle = node.bundle(
         "script@1",
         &SpecOverrides { args: Some(vec!["script".into()]), ..SpecOverrides::default() },
     );
     let container = node.runtime.create(&bundle).expect("the script exists and is executable");
+
     match container.start() {
         Err(RequestError::Refused(Refusal::Program { message, code: 127 })) => {
             assert!(
@@ -111,6 +119,7 @@ fn missing_interpreter_fails_at_start() {
         }
         other => panic!("{other:?}"),
     }
+
     assert_eq!(container.status().expect("status").exit.expect("exited").code, 127);
 }
 
@@ -138,14 +147,17 @@ fn seed_files_go_to_writable_layer() {
         content: SeedContent::Text(content.into()),
     };
     bundle.files = vec![file("/etc/hosts", "10.88.0.1 me\n"), file("/deep/er/file", "x")];
+
     let (exit, log) = node.run(&bundle);
     assert_eq!((exit.code, log[0].as_str()), (0, "10.88.0.1 me"), "{log:#?}");
     assert!(log[1].contains(" 0        0 "), "owned by the container's root: {}", log[1]);
+
     let upper = bundle.upper_dir().join("etc/hosts");
     let owner = std::os::unix::fs::MetadataExt::uid(
         &std::fs::metadata(&upper).expect("in the upper directory"),
     );
     assert_eq!(owner, 0, "IDs on disk must not be shifted");
+
     assert!(!node.image().join("etc/hosts").exists(), "the image is untouched");
 }
 
@@ -158,6 +170,7 @@ fn image_cannot_redirect_a_seeded_executable() {
         path: "/init".into(),
         content: SeedContent::Executable("/bin/true".into()),
     }];
+
     let error =
         node.runtime.create(&bundle).map(drop).expect_err("the symlink must not be followed");
     assert!(format!("{error:?}").contains("/init"), "{error:?}");
@@ -188,15 +201,18 @@ fn layers_stack_in_order() {
         }
         bundle.layers.push(layer);
     }
+
     // A whiteout: a device 0:0.
     let gone = node.dir.path().join("layer-40/etc/gone");
     nix::sys::stat::mknod(&gone, nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::empty(), 0)
         .expect("mknod");
+
     let (_, log) = node.run(&bundle);
     let (mut stdout, stderr): (Vec<_>, Vec<_>) =
         log.into_iter().partition(|line| !line.starts_with("ls:"));
     stdout.sort();
     assert_eq!(stdout, ["/etc/passwd", "layer 40", "own"]);
+
     assert_eq!(stderr, ["ls: /etc/gone: No such file or directory"]);
 }
 
@@ -207,6 +223,7 @@ fn creates_cwd_and_renames_image_directory() {
         SpecOverrides { cwd: Some("/srv/app".into()), ..sh("pwd; busybox mv /etc here; ls here") };
     let bundle = node.bundle("rename@1", &overrides);
     assert_eq!(node.run(&bundle).1, ["/srv/app", "group", "passwd"]);
+
     // If rename(2) had failed, `mv` would have copied the files into the upper directory.
     assert_eq!(
         std::fs::read_dir(bundle.upper_dir().join("srv/app/here")).expect("renamed").count(),

@@ -62,6 +62,7 @@ fn read_own(
         (Counter::ThrottledUs, usage.throttled_us),
         (Counter::OomKills, usage.oom_kills),
     ]);
+
     if let Some(stalls) = usage.pressure {
         counters.extend([
             (Counter::CpuPressureUs, stalls.cpu_us),
@@ -69,12 +70,14 @@ fn read_own(
             (Counter::IoPressureUs, stalls.io_us),
         ]);
     }
+
     if let Some(io) = usage.io {
         counters.extend([
             (Counter::ReadBytes, io.read_bytes),
             (Counter::WrittenBytes, io.written_bytes),
         ]);
     }
+
     // A task's containers share one link, which counts for the main one. Its host end receives what
     // the task sends.
     if let Some(link) =
@@ -87,5 +90,6 @@ fn read_own(
             (Counter::SentPackets, link.recv_packets),
         ]);
     }
+
     Ok((usage, Totals { started_s: created.mtime().unsigned_abs(), counters }))
 }

@@ -42,6 +42,7 @@ pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> 
             fs::write(&file, new).failed_to("write", &file)?;
         }
     }
+
     Ok(())
 }
 

@@ -71,6 +71,7 @@ impl InstanceContainer {
         if limits == IoLimits::default() {
             return Ok(());
         }
+
         let rates = IoRates {
             bytes: [limits.read_bps, limits.write_bps].map(|rate| rate.map(|rate| rate.0)),
             requests: [limits.read_iops, limits.write_iops].map(|rate| rate.map(u64::from)),
@@ -87,10 +88,12 @@ impl InstanceContainer {
         let Some(recorded) = read_json(&file(machine, self, IO_LIMITS_FILE))? else {
             return Ok(());
         };
+
         let cgroup = machine.cgroups.instance_with_io(&runtime_id(self));
         for local in volumes(machine, &self.instance)?.values().filter(|local| local.is_mounted()) {
             cgroup.limit_io(local.mount_point().metadata()?.dev(), choose(recorded))?;
         }
+
         Ok(())
     }
 }

@@ -37,6 +37,7 @@ pub(crate) fn log_trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archi
             ),
         ]
     };
+
     Ok(list_containers(machine, id)?
         .iter()
         .flat_map(both)

@@ -103,6 +103,7 @@ fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<Ins
                 (false, true) => CpuClass::Weighted(shares.max(FREEZING_SHARES)),
                 (false, false) => CpuClass::Idle,
             };
+
             if let Err(error) = machine.cgroup(&member).set_cpu_class(class) {
                 tracing::warn!(
                     instance = %member,

@@ -263,6 +263,7 @@ pub(crate) fn open_volumes(
     if contents != VolumeContents::InUse {
         link(machine, id, &task.volumes)?;
     }
+
     for (volume, index) in task.volumes.iter().zip(0..) {
         let local = local_volume(machine, &volume.dir);
         let opened = match contents {
@@ -271,6 +272,7 @@ pub(crate) fn open_volumes(
             VolumeContents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
             VolumeContents::Incoming => local.create_dirs(),
         };
+
         match opened.with_context(|| format!("failed to open volume {}/{}", task.task, volume.name))
         {
             // The container doesn't mount this volume and can run without it, but the task can't
@@ -284,6 +286,7 @@ pub(crate) fn open_volumes(
             opened => opened?,
         }
     }
+
     let mount = |wanted: &VolumeMount| {
         let volume = task.volumes.iter().find(|volume| volume.name == wanted.name);
         let volume = volume.with_context(|| {
@@ -307,10 +310,12 @@ fn open(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()
          To discard the data, run `clusterctl delete volume` instead",
         local.image().display()
     );
+
     // A new mount replays the journal, which makes the volume writable again after a full disk.
     if volume::has_errors(&local.mount_point()).unwrap_or(false) && local.is_mounted() {
         volume::unmount(&local.mount_point())?;
     }
+
     local.create_and_mount(volume.size_bytes, minor)?;
     match grow(local, volume.size_bytes) {
         // Some kernels don't support online resizing.
@@ -357,6 +362,7 @@ pub(crate) fn grow_in_use(
             grown => grown.with_context(|| format!("failed to resize volume {}", volume.name))?,
         }
     }
+
     Ok(waits)
 }
 
@@ -367,14 +373,17 @@ fn grow(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
     let failed = |cause| {
         GrowError::Failed(VolumeIoError { operation: "enlarge", path: image.clone(), cause })
     };
+
     // The image file grows before its filesystem does, so its length is meaningless after an
     // interrupted resize.
     if !growing.exists() && std::fs::metadata(&image).map_err(failed)?.len() >= size_bytes {
         return Ok(());
     }
+
     local.provisioning.allocate(&image, size_bytes)?;
     std::fs::write(&growing, "").map_err(failed)?;
     volume::grow(&image, size_bytes)?;
+
     std::fs::remove_file(&growing).map_err(failed)
 }
 
@@ -414,6 +423,7 @@ pub(crate) fn close_volumes(
         }
         LoopDevice::remove_unused();
     }
+
     let dir = links_dir(machine, id);
     remove_tree(&dir).failed_to("remove", &dir)
 }

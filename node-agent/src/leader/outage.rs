@@ -30,6 +30,7 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }:
             assignment.peers.iter().map(|(name, peer)| rpc::ask_silence(&machine, name, peer)),
         )
         .await;
+
         if lease.is_outage(&answers) {
             tracing::debug!("extending lease: no node can reach a leader");
             contact.extend(asked_ms);

@@ -54,6 +54,7 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
         0,
         |endpoint| endpoint,
     );
+
     let mut refusals = BTreeSet::new();
     let mut is_on_hold = false;
     loop {
@@ -63,6 +64,7 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
             attached.as_ref().err().and_then(|error| error.downcast_ref::<DiscoveryError>());
         is_on_hold |= refusal.is_some_and(DiscoveryError::is_on_hold);
         is_on_hold &= !refusal.is_some_and(DiscoveryError::is_too_large);
+
         match attached {
             Ok(mut session) => {
                 refusals = BTreeSet::new();
@@ -90,6 +92,7 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
                 Some(_) | None => tracing::debug!("failed to connect to the leader: {error:#}"),
             },
         }
+
         search.back_off().await;
     }
 }
@@ -113,6 +116,7 @@ async fn attach(
         );
         BTreeMap::new()
     });
+
     let stored = |image: &Metadata| {
         let modified_ms =
             image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000);
@@ -122,6 +126,7 @@ async fn attach(
         }
     };
     let volumes = volumes.into_iter().map(|(dir, image)| (dir.into(), stored(&image))).collect();
+
     let assignment = if is_on_hold { Some(last_assignment(agent).await.into()) } else { None };
     let hello = Hello {
         seen: agent.node.assignment().position.map(Into::into),
@@ -133,6 +138,7 @@ async fn attach(
         search.attach(hello, WELCOME_TIMEOUT).await?;
     let session = Session::start(agent.clone(), sender, receiver, update).await?;
     tracing::info!(scheduler, "connected to the leader");
+
     Ok(session)
 }
 
@@ -185,6 +191,7 @@ impl Session {
         let Some(FromScheduler::Welcome(welcome)) = first.and_then(|first| first.message) else {
             bail!("scheduler did not send a welcome message");
         };
+
         // The scheduler has already checked the log position. Check again, because this node's
         // containers are at stake.
         let position: LogPosition = welcome
@@ -192,6 +199,7 @@ impl Session {
             .context("scheduler's welcome message has no Raft log position")?
             .into();
         agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
+
         let place = parse_addressing(&welcome)?;
         agent.contact.welcome(welcome.lease_ms);
         agent.node.send(NodeMessage::Joined { place }).await;
@@ -220,12 +228,15 @@ impl Session {
         self.sources.replicated_volumes.mark_changed();
         self.sources.disk_pressure.mark_changed();
         self.sources.failures.mark_changed();
+
         let mut usage = self.sources.usage.subscribe();
         let mut has_sent_histories = false;
         usage.mark_changed();
+
         let mut applied = self.agent.deregistration.applied.subscribe();
         let mut confirmation_requests = self.agent.deregistration.requests.subscribe();
         applied.mark_changed();
+
         loop {
             tokio::select! {
                 // All arms are cancel-safe: pending messages and changes are kept until polled
@@ -296,6 +307,7 @@ impl Session {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -314,6 +326,7 @@ impl Session {
                 );
             }
         });
+
         Ok(())
     }
 
@@ -325,11 +338,13 @@ impl Session {
         let generation = self.assignment.generation;
         self.agent.node.send(NodeMessage::Assigned(Arc::new(self.assignment.clone()))).await;
         self.sources.checkpoints.mark_changed();
+
         if meets_peers {
             let mut accepted = self.agent.node.watch_assignment();
             accepted.wait_for(|accepted| accepted.generation >= generation).await?;
             self.send_heartbeat().await?;
         }
+
         Ok(())
     }
 
@@ -346,9 +361,11 @@ impl Session {
         if Duration::from_millis(waits) > (self.lease / 3).max(self.heartbeat * 2) {
             bail!("scheduler has not acknowledged a heartbeat for {waits} ms");
         }
+
         let is_unanswered = !self.pending_heartbeats.is_empty();
         self.sequence += 1;
         self.pending_heartbeats.insert(self.sequence, now_ms);
+
         let generation = self.agent.node.assignment().generation;
         self.send(ToScheduler::Heartbeat(Heartbeat {
             sequence: self.sequence,

@@ -25,6 +25,7 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
     if within.is_zero() {
         return Ok(());
     }
+
     let credentials = Credentials::load(&config.tls)?;
     let known = StateStore::open(config)?.read()?.assignment.schedulers.clone();
     let schedulers: Vec<SocketAddr> =
@@ -32,6 +33,7 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
     let started = Instant::now();
     let mut answered = Instant::now();
     let mut last = String::new();
+
     while started.elapsed() < within {
         match ask(&credentials, &schedulers, within - started.elapsed().min(within)).await {
             Ok(DrainSelfResponse { ended, message }) => {
@@ -41,6 +43,7 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
                 if ended {
                     return Ok(());
                 }
+
                 answered = Instant::now();
                 last = message;
             }
@@ -49,8 +52,10 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
             }
             Err(_) => {}
         }
+
         sleep(POLL_INTERVAL).await;
     }
+
     bail!("the node wasn't drained within {}: {last}", humantime::format_duration(within))
 }
 

@@ -52,6 +52,7 @@ pub(super) async fn bundle(
     let secrets = lifecycle.secrets.clone();
     let fetched = lifecycle.secrets.fetch(id, task, &container).await?;
     let instance = runtime_id(member);
+
     let own_id = id.clone();
     let task = task.clone();
     let writable_dir = writable_dir(&lifecycle.machine, member);
@@ -63,38 +64,45 @@ pub(super) async fn bundle(
             .or_else(|| Some(image.user.clone()).filter(|user| !user.is_empty()));
         let mut mounts = open_volumes(machine, &own_id, &task, contents)?;
         mounts.extend(host_directories(machine, &container)?);
+
         // Mount secret and config files last, because they may be located inside the other mounts.
         let provided = secrets.provide(&fetched)?;
         mounts.extend(provided.mounts);
         let limits = limits(container.resources, machine.cpu_limit_millis());
         let oom_score_adj =
             Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
+
         let mut own = SpecOverrides {
             mounts,
             limits,
             oom_score_adj,
             ..overrides(&container, &image, &own_id)
         };
+
         super::cpu_baseline::add_switches(
             &mut own.env,
             task.template.cpu_baseline.unwrap_or_default(),
         );
+
         let init = container.init.then(|| add_init(&mut own, contents)).transpose()?;
         let files = ImageFiles::new(&layers);
         if contents == VolumeContents::Local {
             fill_volumes(machine, &own_id, &container, files)?;
         }
+
         let spec = build_spec(&Default::default(), &confine(own, &container, files))?;
         let idmap = Some(id_map(base, user.as_deref(), files)?);
         let seeds = seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container);
         let mut files = resolve_seed_paths(seeds, files);
         files.push(first_generation()?);
         files.extend(init);
+
         let cgroup = if container.io_limits == IoLimits::default() {
             machine.cgroups.instance(&instance)
         } else {
             machine.cgroups.instance_with_io(&instance)
         };
+
         Ok(Bundle {
             spec,
             user,
@@ -113,6 +121,7 @@ pub(super) async fn bundle(
             instance,
         })
     };
+
     lifecycle.run_tracked(id, make).await
 }
 
@@ -141,11 +150,13 @@ fn add_init(overrides: &mut SpecOverrides, contents: VolumeContents) -> Result<S
         contents != VolumeContents::Local || Path::new(HOST_INIT).exists(),
         "`init: true` needs {HOST_INIT} on the node: install the package `tini`"
     );
+
     // With -s, tini also reaps orphans if it isn't PID 1, as with `shareProcessNamespace`.
     overrides
         .entrypoint
         .get_or_insert_default()
         .splice(..0, [CONTAINER_INIT, "-s", "--"].map(String::from));
+
     Ok(SeedFile { path: CONTAINER_INIT.into(), content: SeedContent::Executable(HOST_INIT.into()) })
 }
 
@@ -159,12 +170,14 @@ fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Moun
         let offer = host_paths.iter().chain(shared_paths).find(|offer| offer.path == wanted.path);
         let offer = offer
             .with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
+
         ensure!(
             offer.writable || read_only,
             "host path {0} is read-only on this node: set `readOnly: true`, or ask the operator \
              to configure \"{0}:rw\"",
             wanted.path
         );
+
         ensure!(path.is_dir(), "host path {} is not a directory on this node", wanted.path);
         // The scheduler may not have heard of an unmount yet, and isn't asked about a restart.
         let is_shared = shared_paths.iter().any(|shared| shared.path == wanted.path);
@@ -173,6 +186,7 @@ fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Moun
             "shared path {} is not mounted on this node",
             wanted.path
         );
+
         if let Some(below) = mounted_below(&std::fs::read_to_string("/proc/self/mountinfo")?, path)
         {
             bail!(
@@ -180,8 +194,10 @@ fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Moun
                  it as a separate host path, and unmount it here"
             );
         }
+
         Ok(bind_shared(path, Path::new(&wanted.mount_path), read_only))
     };
+
     container.host_paths.iter().map(mount).collect()
 }
 
@@ -214,11 +230,13 @@ pub(super) fn overrides(
         (true, true) => Vec::new(),
         (true, false) => image.command.clone(),
     };
+
     let hostname = format!("HOSTNAME={}", host_name(container, id));
     let terminal = container.tty.then(|| "TERM=xterm".to_owned());
     let image_env = image.env.iter().map(|(name, value)| format!("{name}={value}"));
     let own_env = container.env.iter().map(|var| format!("{}={}", var.name, var.value));
     let image_dir = Some(&image.working_dir).filter(|dir| !dir.is_empty());
+
     SpecOverrides {
         entrypoint: Some(entrypoint.clone()),
         args: Some(args),
@@ -292,17 +310,20 @@ fn seeds(
     if mounted.any(|dir| Path::new("/etc").starts_with(dir)) {
         return Vec::new();
     }
+
     // The first name is the canonical one. By default, it is one that other namespaces can resolve
     // too.
     let mut names: Vec<String> =
         container.hostname.iter().cloned().chain([id.task.to_string(), id.task.short()]).collect();
     names.dedup();
+
     let name = host_name(container, id);
     let names = names.join(" ");
     let file = |path: &str, content: String| SeedFile {
         path: path.into(),
         content: SeedContent::Text(content),
     };
+
     let mut seeds = vec![
         file("/etc/hostname", format!("{name}\n")),
         file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{ip}\t{names}\n")),
@@ -311,6 +332,7 @@ fn seeds(
         file("/etc/resolv.conf", format!("nameserver {resolver}\noptions timeout:4 attempts:4\n")),
     ];
     seeds.retain(|seed| !container.files.iter().any(|file| seed.path.starts_with(&file.path)));
+
     seeds
 }
 
@@ -343,6 +365,7 @@ mod tests {
             (serde_json::json!({"command": ["/own"]}), vec!["/own"], vec![]),
             (serde_json::json!({"command": ["/own"], "args": ["x"]}), vec!["/own"], vec!["x"]),
         ];
+
         for (mut value, entrypoint, args) in table {
             value["name"] = "main".into();
             value["image"] = "redis:7".into();
@@ -380,6 +403,7 @@ mod tests {
         };
         let resources = Resources { requests, limits: most };
         assert_eq!(limits(resources, Some(500)).cpu_quota_us, Some(50_000));
+
         let made = limits(resources, None);
         assert_eq!((made.cpu_shares, made.cpu_quota_us), (Some(256), Some(150_000)));
         assert_eq!((made.memory_bytes, made.pids), (Some(64 << 20), Some(9)));

@@ -37,6 +37,7 @@ pub(crate) fn check(
     let layers = machine.images.stack(&image, &machine.limits.image)?;
     let mut found = check_files(container, &image.config, ImageFiles::new(&layers))?;
     let limits = container.ulimits.nofile.zip(getrlimit(Resource::Nofile).maximum);
+
     found.warnings.extend(limits.filter(|(wanted, most)| wanted > most).map(|(wanted, most)| {
         let node = &machine.config.name;
         format!(
@@ -44,6 +45,7 @@ pub(crate) fn check(
              for its agent"
         )
     }));
+
     Ok(found)
 }
 
@@ -60,10 +62,12 @@ fn check_files(
         .clone()
         .context("OCI spec has no process")?;
     let root = RootView::new(container, files);
+
     let user = container.user.as_ref().unwrap_or(&image.user);
     let ids = id_map(0, Some(user), files)?;
     let knows_path =
         !container.env.iter().any(|variable| variable.name == "PATH" && variable.source.is_some());
+
     let mut problems = vec![
         ("command".to_owned(), root.command_problem(&process).filter(|_| knows_path)),
         ("user".to_owned(), root.user_problem(user, ids)?),
@@ -72,11 +76,13 @@ fn check_files(
             root.resolve(process.cwd()).and_then(|dir| file_in_the_way(files, &dir)),
         ),
     ];
+
     let mounted: Vec<PathBuf> = mounted_directories(container).map(|(_, dir)| dir.into()).collect();
     problems.extend(
         mounted_directories(container)
             .map(|(field, dir)| (field, root.mount_problem(dir.as_ref(), &mounted))),
     );
+
     let violations = problems
         .into_iter()
         .filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }));
@@ -85,12 +91,14 @@ fn check_files(
     let warning = lacking.map(|id| {
         format!("{}; files with that ID will be owned by nobody", unmapped_id_message(id))
     });
+
     let unkept = image
         .volumes
         .iter()
         .take(MAX_CHECKED_VOLUMES)
         .filter(|dir| root.resolve(dir.as_ref()).is_some());
     let unkept = unkept.map(|dir| format!("the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount a volume or a tmpfs there"));
+
     let signal =
         image.stop_signal.as_ref().filter(|name| signal_number(name).is_none()).map(|name| {
             format!(
@@ -98,6 +106,7 @@ fn check_files(
                  `stopSignal` is set"
             )
         });
+
     Ok(CheckContainerResponse {
         violations: violations.collect(),
         warnings: warning.into_iter().chain(unkept).chain(signal).collect(),
@@ -148,6 +157,7 @@ impl<'a> RootView<'a> {
                 "no command specified, and the image has no default: set `command`".into(),
             );
         };
+
         let mut problem = format!(
             "command not found in image: {name}; {}",
             match name.contains(' ') {
@@ -155,6 +165,7 @@ impl<'a> RootView<'a> {
                 false => "specify the path of an executable in the image",
             }
         );
+
         for candidate in
             command_candidates(name, process.env().as_deref().unwrap_or_default(), process.cwd())
         {
@@ -172,6 +183,7 @@ impl<'a> RootView<'a> {
                 None => {}
             }
         }
+
         Some(problem)
     }
 
@@ -186,6 +198,7 @@ impl<'a> RootView<'a> {
                     .into(),
             );
         }
+
         let missing = missing_file_capabilities(&self.files.open(path)?, process).join(", ");
         if !missing.is_empty() {
             return Some(format!(
@@ -194,15 +207,18 @@ impl<'a> RootView<'a> {
                 path.display()
             ));
         }
+
         let head = self.files.head(path, SCRIPT_HEAD_BYTES).ok()?;
         let interpreter = interpreter(&head)?;
         let is_missing =
             self.files.metadata(&self.resolve(&process.cwd().join(interpreter))?).is_none();
+
         let advice = if interpreter.ends_with('\r') {
             "save the script with Unix line endings"
         } else {
             "change the `#!` line"
         };
+
         is_missing.then(|| {
             format!(
                 "the interpreter {interpreter:?} of {} is not in the image: {advice}",
@@ -215,6 +231,7 @@ impl<'a> RootView<'a> {
         if ["/etc/passwd", "/etc/group"].iter().any(|list| self.resolve(list.as_ref()).is_none()) {
             return Ok(None);
         }
+
         let [passwd, group] = accounts(self.files)?;
         Ok(match user_ids(user, &passwd, &group) {
             Ok(needed) => needed
@@ -235,6 +252,7 @@ impl<'a> RootView<'a> {
                 real.display()
             ));
         }
+
         self.resolve(dir.parent()?)?;
         file_in_the_way(self.files, dir)
     }
@@ -286,13 +304,16 @@ mod tests {
             fs::write(&path, content).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
         }
+
         symlink("/proc/sys", dir.path().join("trap")).unwrap();
         symlink("usr/bin", dir.path().join("bin")).unwrap();
         symlink("/lib/systemd/systemd", dir.path().join("bin/init")).unwrap();
+
         let net_raw = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
         let flags = rustix::fs::XattrFlags::empty();
         rustix::fs::setxattr(dir.path().join("bin/ping"), "security.capability", &net_raw, flags)
             .unwrap();
+
         dir
     }
 
@@ -366,11 +387,13 @@ mod tests {
             let found = check_files(&container, &ImageConfig::default(), ImageFiles::new(&layers))
                 .unwrap()
                 .violations;
+
             let message = found
                 .iter()
                 .map(|one| format!("{}: {}", one.field, one.problem))
                 .collect::<Vec<_>>()
                 .concat();
+
             assert!(
                 message.starts_with(expected) && message.is_empty() == expected.is_empty(),
                 "got {message:?}, expected {expected:?}"

@@ -61,6 +61,7 @@ pub(super) fn add_switches(env: &mut Vec<String>, baseline: CpuBaseline) {
             CpuBaseline::V2 => v2,
             CpuBaseline::V3 => v3,
         };
+
         let own = env.iter().rev().find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
         env.push(match own.filter(|own| !own.is_empty()).zip(separator) {
             Some((own, separator)) => format!("{name}={own}{separator}{value}"),

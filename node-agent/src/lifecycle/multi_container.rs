@@ -63,6 +63,7 @@ async fn start_one(
         Ok(container)
     };
     let container = lifecycle.run_tracked(&member.instance, start).await?;
+
     let (_, own) = InstanceContainer::named(&member.instance, task, &member.name)?;
     if is_init || task.template.is_dependency(&own.template.container().name) {
         wait_for(lifecycle, member, &container, &own).await
@@ -82,10 +83,12 @@ async fn wait_for(
     let id = member.instance.clone();
     let is_init = own.template.container().is_init;
     lifecycle.node.send(NodeMessage::ContainersChanged(id.clone())).await;
+
     let (sender, ended) = oneshot::channel();
     listen(member.clone(), container, ContainerRun::current(lifecycle, &member)?, |_, ended| {
         drop(sender.send(ended))
     })?;
+
     // A starting task can't migrate, so the probe needs no mutual exclusion with migrations.
     let prober = Prober::new(&lifecycle.machine, &lifecycle.node, &ProbeLocks::default());
     let (exit, reason) = tokio::select! {
@@ -94,17 +97,21 @@ async fn wait_for(
         ready = until_ready(&prober, &member, own), if !is_init => return ready,
         ended = ended => ended?,
     };
+
     let note = move |machine: &Machine| {
         if exit.success() && is_init {
             return member.record_finished(machine, &ExitedContainer { exit, restart: None });
         }
+
         anyhow::ensure!(!exit.success(), "the sidecar exited before becoming ready");
         let own = ExitCause { container: member.name, exit, reason };
         let cause = exit_cause(machine, &member.instance).unwrap_or(own);
         record_exit_cause(machine, &member.instance, &cause)?;
         live(machine, &member.instance)?.0.kill_all()?;
+
         Err(anyhow!(cause))
     };
+
     lifecycle.run_tracked(&id, note).await
 }
 
@@ -127,6 +134,7 @@ pub(crate) fn watch_sidecars(lifecycle: &Lifecycle, id: &InstanceId) -> Result<(
             }
         }
     }
+
     Ok(())
 }
 
@@ -183,6 +191,7 @@ fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
         let ready = running
             && load_health(machine, &member)
                 .is_some_and(|known| known.status == HealthStatus::Ready);
+
         // A main container that was killed because an init container failed has never run.
         let has_run =
             |state: &ShimState| state.started_at_ms.is_some() || exit_cause(machine, id).is_none();
@@ -190,6 +199,7 @@ fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
         let last_exit = finished.or_else(|| Some(model_exit(&state.filter(has_run)?.exit?)));
         ContainerStatus { name: member.name, running, ready, last_exit }
     };
+
     list_containers(machine, id)
         .into_iter()
         .filter(|all| all.len() > 1)

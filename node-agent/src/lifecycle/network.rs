@@ -54,6 +54,7 @@ pub(crate) async fn connect(
         address: ip,
         floating_ip: floating_ip.map(|ip| ip.address),
     };
+
     dray_network::allow_ping(&namespace, machine.root_id(ip)?)?;
     let created = machine.network()?.ensure_veth(&spec, &namespace).await;
     created.context("failed to create the container's veth pair")

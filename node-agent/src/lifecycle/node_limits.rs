@@ -45,6 +45,7 @@ pub(crate) async fn enforce_node_limits(lifecycle: Lifecycle) {
             Ok(now) => before = now,
             Err(error) => tracing::warn!("failed to measure container disk usage: {error:#}"),
         }
+
         sleep((started.elapsed() * MEASURE_BACKOFF_FACTOR).min(MEASURE_INTERVAL)).await;
         while started.elapsed() < MEASURE_INTERVAL {
             sleep(FREE_SPACE_POLL_INTERVAL).await;
@@ -91,6 +92,7 @@ async fn enforce(
             }
         }
     }
+
     now.free_bytes = now.free_bytes.saturating_add(freed_bytes);
     Ok(now)
 }
@@ -133,6 +135,7 @@ fn limit_parent_cgroup(machine: &Machine) {
     let bounds = &machine.limits;
     let limit =
         |memory_bytes| cgroup.set_aggregate_limits(memory_bytes, capacity.pids.min(bounds.pids));
+
     if let Err(error) = limit(capacity.memory_bytes.min(bounds.memory_bytes)) {
         // While the tasks use more than `[capacity]`, at least protect the memory reserved for the
         // system.
@@ -143,6 +146,7 @@ fn limit_parent_cgroup(machine: &Machine) {
             anyhow!(error)
         );
     }
+
     let quota = cpu_quota(machine.cpu_limit_millis());
     // Rewriting an unchanged quota would briefly lift it.
     if cgroup.cpu_quota().ok() != Some(quota)
@@ -166,12 +170,14 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
     if run_of(machine, member).as_ref() != Some(run) {
         return Ok(());
     }
+
     let (container, state) = live(machine, member)?;
     if state.phase != ContainerPhase::Exited {
         ensure!(
             state.phase == ContainerPhase::Running && !state.paused,
             "container is frozen or being restored"
         );
+
         let cause = ExitCause {
             container: member.name.clone(),
             exit: lost_exit(),
@@ -180,10 +186,12 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
         if let Err(error) = record_exit_cause(machine, &member.instance, &cause) {
             tracing::warn!(instance = %member, "failed to record the eviction reason: {error:#}");
         }
+
         let init = container.init()?;
         container.kill_all()?;
         init.map(|init| init.wait(KILL_TIMEOUT)).transpose()?;
     }
+
     tracing::warn!(instance = %member, "removing the evicted container's files: {reason}");
     // A restored container's shim keeps the root filesystem mounted, which would pin the files on
     // disk.

@@ -39,6 +39,7 @@ pub(crate) fn recover_pause(machine: &Machine, id: &InstanceId, is_held: bool) -
         // the freezer.
         let _ = std::fs::remove_file(marker_path(machine, id));
     }
+
     // The previous agent may have frozen only some of the task's containers.
     if marker_path(machine, id).exists()
         && let Err(error) = freeze_all(machine, id)
@@ -48,6 +49,7 @@ pub(crate) fn recover_pause(machine: &Machine, id: &InstanceId, is_held: bool) -
             "failed to pause the task's remaining containers: {error:#}"
         );
     }
+
     marker_path(machine, id).exists()
 }
 

@@ -51,6 +51,7 @@ pub(super) async fn plans(
             bundle(lifecycle, &member, &own, layers, contents).await
         };
         let bundle = made.await.map_err(|error| member.error_context(error))?;
+
         plans.push(ContainerPlan {
             member,
             is_init: container.is_init,
@@ -58,9 +59,11 @@ pub(super) async fn plans(
             io: container.io_limits,
         });
     }
+
     if plans.len() == 1 {
         return Ok(plans);
     }
+
     let name = id.clone();
     let task = task.clone();
     let join = move |machine: &Machine| {
@@ -75,11 +78,13 @@ pub(super) async fn plans(
 fn share_namespaces(plans: &mut [ContainerPlan], template: &Template) -> Result<()> {
     let (main, others) = plans.split_first_mut().context("task has no containers")?;
     main.bundle.role = ContainerRole::Main;
+
     // The containers share one user namespace, which must map the IDs of all their images.
     for ContainerPlan { bundle, .. } in others.iter() {
         let ids = used_ids(bundle.user.as_deref(), ImageFiles::new(&bundle.layers))?;
         main.bundle.idmap = main.bundle.idmap.map(|map| map.with_high(ids));
     }
+
     for ContainerPlan { is_init, bundle, .. } in others {
         bundle.idmap = main.bundle.idmap;
         let shares = if template.share_process_namespace && !*is_init {
@@ -89,5 +94,6 @@ fn share_namespaces(plans: &mut [ContainerPlan], template: &Template) -> Result<
         };
         bundle.role = ContainerRole::Secondary { main: main.bundle.instance.clone(), shares };
     }
+
     Ok(())
 }

@@ -39,6 +39,7 @@ pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEv
         stop_survivors(lifecycle, id).await?;
         clear(lifecycle, id, Retention::Discard).await
     };
+
     match cleared.await {
         Ok(()) => InstanceEvent::Removed,
         Err(error) => {
@@ -60,6 +61,7 @@ pub(crate) async fn clear(
     send::kill(&lifecycle.source, id).await?;
     lifecycle.workers.wait(id).await;
     lifecycle.survivors.take(id);
+
     let secrets = lifecycle.secrets.clone();
     let assignment = lifecycle.node.assignment();
     let delete_all = move |machine: &Machine, id: &InstanceId| {
@@ -67,29 +69,35 @@ pub(crate) async fn clear(
         for member in list_containers(machine, id)?.iter().rev() {
             delete(machine, member, retention)?;
         }
+
         if retention == Retention::Discard {
             secrets.remove(id)?;
             close_volumes(machine, id, |dir| assignment.volumes.contains_key(dir))?;
             remove_container_list(machine, id)?;
         }
+
         Ok(())
     };
+
     lifecycle
         .machine
         .blocking_for(id, delete_all)
         .await
         .context("failed to delete the container")?;
+
     if let Ok(network) = lifecycle.machine.network() {
         network
             .delete_veth(&id.to_string())
             .await
             .context("failed to delete the container's veth pair")?;
+
         if let Some(packets) = lifecycle.packets.take(id) {
             return_packets(&lifecycle.machine, packets.incoming)
                 .await
                 .context("failed to forward the container's buffered packets")?;
         }
     }
+
     Ok(())
 }
 
@@ -106,6 +114,7 @@ pub(super) fn delete(
         Retention::Keep if current.is_dir() => rotate_log(&current, &previous)?,
         Retention::Keep => {}
     }
+
     machine.runtime.delete(&runtime_id(member))?;
     Ok(remove_tree(&dump_dir(machine, member))?)
 }
@@ -117,6 +126,7 @@ fn rotate_log(current: &Path, previous: &Path) -> Result<()> {
     if !previous.exists() {
         return Ok(std::fs::rename(current, previous)?);
     }
+
     // Rename first, so that a client following the log doesn't find the older log at the current
     // path.
     let aside = current.with_added_extension("ended");

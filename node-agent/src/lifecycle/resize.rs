@@ -33,6 +33,7 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
             Ok(message) => message.clone().unwrap_or_default(),
             Err(error) => format!("failed to resize, keeping the previous resources: {error:#}"),
         };
+
         if message != last_message {
             tracing::info!(instance = %id, "{message}");
             lifecycle
@@ -41,12 +42,14 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
                 .await;
             last_message = message;
         }
+
         let is_done = matches!(adjusted, Ok(Some(_)));
         if is_done
             && lifecycle.node.task(&id).ok().is_none_or(|now| has_same_resources(&now, &task))
         {
             return;
         }
+
         if !is_done {
             tokio::time::sleep(RESIZE_RETRY_DELAY).await;
         }
@@ -62,6 +65,7 @@ fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
     if !cgroup.exists() || is_throttled(machine, id) {
         return Ok(None);
     }
+
     let waits = grow_in_use(machine, &task.volumes)?;
     let containers = InstanceContainer::containers(id, task);
     for (member, spec) in containers.iter().filter(|(member, _)| member.finished(machine).is_none())
@@ -70,10 +74,13 @@ fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
         if !cgroup.exists() {
             return Ok(None);
         }
+
         cgroup
             .replace_limits(&limits(spec.resources, machine.cpu_limit_millis()))
             .map_err(|error| member.error_context(error.into()))?;
+
         member.forget_limits(machine)?;
     }
+
     Ok(Some(waits.unwrap_or_default()))
 }

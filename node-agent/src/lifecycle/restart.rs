@@ -39,16 +39,19 @@ pub(super) async fn surviving_sidecar(
     if !lifecycle.survivors.lock().contains_key(id) {
         return Ok(None);
     }
+
     let find = |machine: &Machine, id: &InstanceId| {
         let runs = |member: &InstanceContainer| {
             live(machine, member).is_ok_and(|(_, state)| {
                 state.phase == ContainerPhase::Running && !state.paused && !state.loading_pages
             })
         };
+
         let sidecars = active_containers(machine, id)?.split_off(1);
         let all_run = exit_cause(machine, id).is_none() && sidecars.iter().all(runs);
         Ok(sidecars.into_iter().next().filter(|_| all_run))
     };
+
     lifecycle.machine.blocking_for(id, find).await
 }
 
@@ -64,10 +67,12 @@ pub(super) async fn restart_main(
     let mut plan = plans(lifecycle, id, task, VolumeContents::InUse).await?.swap_remove(0);
     plan.bundle.role =
         ContainerRole::Secondary { main: runtime_id(sidecar), shares: SharedNamespaces::Network };
+
     let container = replace(lifecycle, task, plan).await?;
     watch_after(start_reported, lifecycle.clone(), id.clone(), &container)?;
     lifecycle.run_tracked(id, move |_| Ok(container.start()?)).await?;
     lifecycle.survivors.take(id);
+
     Ok(())
 }
 
@@ -100,6 +105,7 @@ pub(crate) async fn restart_sidecar(
     else {
         return;
     };
+
     let restart = async {
         let plans = plans(lifecycle, id, task, VolumeContents::InUse).await?;
         let plan = plans
@@ -108,6 +114,7 @@ pub(crate) async fn restart_sidecar(
             .context("the task has no such sidecar")?;
         let container = replace(lifecycle, task, plan).await?;
         probe::init_container_health(&lifecycle.machine, &member, &own).await;
+
         let member = member.clone();
         let watcher = lifecycle.clone();
         let start = move |machine: &Machine| {
@@ -117,11 +124,13 @@ pub(crate) async fn restart_sidecar(
         };
         lifecycle.run_tracked(id, start).await
     };
+
     if let Err(error) = restart.await {
         tracing::warn!(instance = %member, "failed to restart the sidecar: {error:#}");
         fail(lifecycle, member, backoff.consecutive_exits, format!("failed to restart: {error:#}"))
             .await;
     }
+
     let health = probe::task_health(&lifecycle.machine, id);
     lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
 }

@@ -68,6 +68,7 @@ impl ContainerRun {
                         task_health(machine, &self.id).is_unhealthy(),
                     )
             });
+
         if survive {
             self.lifecycle.survivors.put(&self.id, ());
         } else {
@@ -84,6 +85,7 @@ impl ContainerRun {
             recorded_state(machine, member)
                 .is_some_and(|state| state.phase == ContainerPhase::Running && !state.loading_pages)
         };
+
         if !self.is_multi_container
             || active_containers(machine, &self.id).is_ok_and(|all| all.iter().all(is_filled))
         {
@@ -111,6 +113,7 @@ impl ContainerRun {
         if !self.is_current() {
             return;
         }
+
         let started_at_ms =
             recorded_state(machine, &self.member).and_then(|state| state.started_at_ms);
         let failed_probe =
@@ -119,6 +122,7 @@ impl ContainerRun {
             .as_ref()
             .and_then(|record| record.status.unready_reason())
             .map(str::to_owned);
+
         self.sidecar_exited(SidecarExit {
             cause: ExitCause { container: self.member.name.clone(), exit, reason: why.or(reason) },
             failed_probe: failed_probe.is_some(),
@@ -141,6 +145,7 @@ impl ContainerRun {
                 .or_else(|error| self.stop_task(exited.cause).and(Err(error))),
             None => self.stop_task(exited.cause),
         };
+
         if let Err(error) = handled {
             tracing::warn!(
                 instance = %self.member,
@@ -155,9 +160,11 @@ impl ContainerRun {
             // A restart removed the old container but failed to create the new one.
             private_dir(&machine.instance_dir(&self.member))?;
         }
+
         self.member.record_finished(machine, finished)?;
         self.send_event(InstanceEvent::HealthChanged(task_health(machine, &self.id)));
         self.report_filled();
+
         Ok(())
     }
 
@@ -167,6 +174,7 @@ impl ContainerRun {
         else {
             return Ok(());
         };
+
         // With a shared PID namespace, an exiting init kills the sidecars before its own exit is
         // visible. Its namespaces are gone by then.
         let init = main.init.and_then(|init| ProcessHandle::open(init).ok()?);
@@ -183,12 +191,14 @@ impl ContainerRun {
         let deadline = Instant::now()
             + task.as_ref().map_or(Duration::ZERO, |task| task.template.termination_grace_period);
         let mut signaled = Vec::new();
+
         for member in members {
             let Some((container, state)) = live(machine, member).ok().filter(|_| self.is_current())
             else {
                 continue;
             };
             let Some(init) = state.init.map_or(Ok(None), ProcessHandle::open)? else { continue };
+
             let named =
                 task.as_ref().map(|task| InstanceContainer::named(&self.id, task, &member.name));
             if let Some(Ok((_, own))) = named {
@@ -200,8 +210,10 @@ impl ContainerRun {
                 // Signaling fails if the container has just exited. Otherwise it is killed below.
                 let _ended = container.signal(signal);
             }
+
             signaled.push((container, init));
         }
+
         for (container, init) in signaled {
             if !init.wait(deadline.saturating_duration_since(Instant::now()))? {
                 container.kill_all()?;
@@ -210,6 +222,7 @@ impl ContainerRun {
             // A shim records the exit before it responds, so this request waits for the record.
             let _removed = container.status();
         }
+
         Ok(())
     }
 

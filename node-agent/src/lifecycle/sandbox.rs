@@ -29,12 +29,14 @@ pub(super) fn confine(
     if container.systemd {
         own.add_systemd();
     }
+
     // A migration identifies a mount by the path that the kernel reports. In most images,
     // `/var/run/app` resolves to `/run/app`.
     let wanted: Vec<_> = own.mounts.iter().map(|mount| mount.destination().clone()).collect();
     for mount in &mut own.mounts {
         mount.set_destination(real_mount_point(files, mount.destination(), &wanted));
     }
+
     SpecOverrides {
         rlimits: ulimits.nofile.map(open_files).into_iter().collect(),
         allow_new_privileges: !security_context.no_new_privileges,

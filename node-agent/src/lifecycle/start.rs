@@ -35,6 +35,7 @@ pub(crate) async fn start(
     if let Some(sidecar) = surviving_sidecar(lifecycle, id).await? {
         return restart_main(lifecycle, &sidecar, task, start_reported).await;
     }
+
     clear(lifecycle, id, Retention::Keep).await?;
     floating_ips::check_unused(&lifecycle.machine, task).await?;
     let mut others = plans(lifecycle, id, task, VolumeContents::Local).await?;
@@ -43,6 +44,7 @@ pub(crate) async fn start(
     let init = init_of(&container).await?;
     connect(&lifecycle.machine, id, (task.ip, task.floating_ip), &init).await?;
     lifecycle.policy.wait_for_firewall(id, task).await?;
+
     let unblocked = lifecycle.machine.network()?.unblock_ingress(&id.to_string(), task.ip).await;
     unblocked.context("failed to unblock the container's network")?;
     let run = async {
@@ -50,6 +52,7 @@ pub(crate) async fn start(
             announce(lifecycle, id, task)?;
             multi_container::start(lifecycle, task, others).await?;
         }
+
         // Start the main container last, so that a restarted agent that finds it running knows the
         // start completed.
         let lease = lease(lifecycle, task).await?;
@@ -59,9 +62,11 @@ pub(crate) async fn start(
             Ok(container.start()?)
         })
         .await?;
+
         watch_sidecars(lifecycle, id)
     };
     run.await.inspect_err(|_| kill_sidecars(&lifecycle.machine, id))?;
+
     announce(lifecycle, id, task)
 }
 
@@ -114,6 +119,7 @@ pub(crate) async fn prepare(
             verify,
             max_downtime,
         };
+
         let prepare = move |machine: &Machine| {
             searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
             recreate_dir(&params.images_dir)?;
@@ -121,12 +127,15 @@ pub(crate) async fn prepare(
             member.record_io_limits(machine, io)?;
             member.save_limits(machine)?;
             member.raise_limits(machine)?;
+
             let is_expected = container.instance() == &runtime_id(&member);
             ensure!(is_expected, "the container's shim reported the ID of another container");
             Ok(())
         };
+
         lifecycle.run_tracked(id, prepare).await?;
     }
+
     machine.failpoint("target-prepared").await
 }
 

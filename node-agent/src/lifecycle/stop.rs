@@ -43,20 +43,24 @@ pub(crate) async fn stop(
             .is_some_and(|workload| !workload.deleting && !workload.spec.ingress.is_empty());
         lifecycle.policy.deregistration.wait(&id.task, has_routes).await;
     }
+
     let grace = match task {
         Some(task) => run_pre_stop_hooks(lifecycle, id, &task, grace).await,
         None => grace,
     };
     let started = Instant::now();
+
     loop {
         let grace_left = grace.saturating_sub(started.elapsed());
         let Err(error) = try_stop(lifecycle, id, signal.clone(), grace_left).await else {
             return None;
         };
+
         tracing::warn!(instance = %id, "failed to stop container: {error:#}");
         if started.elapsed() >= grace {
             return Some(InstanceEvent::StopFailed { message: format!("{error:#}") });
         }
+
         tokio::time::sleep(STOP_RETRY_DELAY).await;
     }
 }
@@ -71,16 +75,19 @@ async fn run_pre_stop_hooks(
 ) -> Duration {
     let Lifecycle { machine, node, .. } = lifecycle;
     let started = Instant::now();
+
     // A failure to unpause is reported when the container is signaled.
     if task.template.containers.iter().all(|container| container.lifecycle.pre_stop.is_none())
         || machine.blocking_for(id, ensure_unpaused).await.is_err()
     {
         return grace;
     }
+
     join_all(
         InstanceContainer::all_of(id, task).into_iter().map(|one| run_pre_stop(machine, node, one)),
     )
     .await;
+
     grace.saturating_sub(started.elapsed()).max(grace.min(GRACE_AFTER_HOOK_MIN))
 }
 
@@ -94,6 +101,7 @@ async fn try_stop(
         .await
         .context("timed out waiting for the container's shim")?;
     let Adopted::Live(container, _) = found? else { return Ok(()) };
+
     // Unpause first: a frozen process couldn't use its grace period.
     lifecycle.machine.blocking_for(id, ensure_unpaused).await?;
     let image = lifecycle.node.assignment().tasks.get(&id.task).and_then(|task| task.image.clone());
@@ -106,6 +114,7 @@ async fn try_stop(
         }
         Ok(())
     };
+
     lifecycle.machine.blocking(signal_then_kill).await
 }
 

@@ -54,6 +54,7 @@ pub(crate) fn watch_after(
         if start_reported.blocking_recv().is_err() {
             return;
         }
+
         run.main_exited(&ended.0);
         let (exit, reason) = task_exit(&lifecycle.machine, &id, ended);
         let stable = stable(&lifecycle, &id);
@@ -87,6 +88,7 @@ pub(super) fn listen(
             free_tmpfs_mounts(run.lifecycle.machine.clone(), member);
         })
         .context("failed to spawn the container watcher thread")?;
+
     Ok(receiver)
 }
 
@@ -139,6 +141,7 @@ fn follow(
             event => drop(to.send(Arc::new(event))),
         }
     }
+
     (lost_exit(), None)
 }
 
@@ -164,6 +167,7 @@ impl ShimEventStream {
                     std::thread::sleep(SHIM_RECONNECT_DELAY);
                 }
             }
+
             self.events = self.connect()?;
         }
     }

@@ -288,11 +288,13 @@ impl Config {
             config.first_id >= ID_RANGE && config.first_id.is_multiple_of(ID_RANGE),
             "first_id: must be a positive multiple of {ID_RANGE}, such as 1073741824"
         );
+
         let connections = config.migration.connections.unwrap_or(1);
         ensure!(
             (1..=CONNECTIONS_MAX).contains(&connections),
             "migration.connections: must be between 1 and {CONNECTIONS_MAX}"
         );
+
         Ok(config)
     }
 }

@@ -42,6 +42,7 @@ impl Machine {
             maximum.is_none_or(|files| files >= OPEN_FILES_MIN),
             "the agent must be able to open {OPEN_FILES_MIN} files: raise its LimitNOFILE"
         );
+
         let machine = self.clone();
         std::thread::spawn(move || {
             if let Err(error) = machine.runtime.device_numbers().reserve(ANONYMOUS_MINORS) {
@@ -50,6 +51,7 @@ impl Machine {
                 );
             }
         });
+
         Ok(())
     }
 

@@ -29,12 +29,14 @@ async fn trigger(switch: &Path, point: &str) -> Result<()> {
     tracing::warn!(point, action, "failpoint");
     std::fs::write(switch.with_added_extension("reached"), "")
         .context("failed to mark the failpoint as reached")?;
+
     if action == "pause" {
         while switch.exists() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         return Ok(());
     }
+
     std::fs::remove_file(switch).context("failed to disarm the failpoint")?;
     match action {
         "fail" => bail!("failpoint {point}"),

@@ -28,6 +28,7 @@ pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
         }
         read => read.failed_to("read", &file)?,
     };
+
     ensure!(
         found.trim() == FORMAT,
         "the data directory {} has format {}, and this agent supports only format {FORMAT}. \
@@ -36,6 +37,7 @@ pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
         data_dir.display(),
         found.trim()
     );
+
     Ok(())
 }
 
@@ -64,11 +66,13 @@ mod tests {
             let file = dir.path().join("format");
             fs::create_dir(dir.path().join("ledger")).unwrap();
             recorded.inspect(|text| fs::write(&file, text).unwrap());
+
             let refused = ensure_supported(dir.path()).unwrap_err().to_string();
             assert!(
                 refused.contains(named) && refused.contains(&format!("only format {FORMAT}")),
                 "{refused}"
             );
+
             assert_eq!(fs::read_to_string(&file).ok().as_deref(), recorded);
         }
     }

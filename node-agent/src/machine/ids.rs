@@ -24,11 +24,13 @@ pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
     if before == config.first_id {
         return Ok(());
     }
+
     ensure!(
         fs::read_dir(config.run_dir.join("containers"))?.next().is_none(),
         "first_id can't change while this node has containers with IDs starting at {before}: \
          revert it and drain the node, or reboot the node"
     );
+
     replace_file(&record, config.first_id.to_string().as_bytes()).failed_to("write", &record)
 }
 

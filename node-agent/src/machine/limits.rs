@@ -29,16 +29,19 @@ impl NodeLimits {
         let dir = config.data_dir.clone();
         let or = |set: Option<MemoryBytes>, default| set.map_or(default, |bytes| bytes.0);
         let disk = rustix::fs::statvfs(&dir).failed_to("get the disk size of", &dir)?;
+
         // A tmpfs without a limit reports zero blocks.
         let disk =
             if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) };
         let memory = Meminfo::current().context("failed to read /proc/meminfo")?.mem_total;
         let memory_reserve = or(limits.memory_reserve, (memory / 20).clamp(128 << 20, 2 << 30));
+
         ensure!(
             memory_reserve < memory,
             "limits.memory_reserve must be less than the machine's {} MiB of memory",
             memory >> 20
         );
+
         let pids = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
         let image = UnpackLimits::default();
         Ok(NodeLimits {

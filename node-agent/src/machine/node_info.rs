@@ -35,6 +35,7 @@ pub(crate) fn about(
              limits.memory_reserve"
         );
     }
+
     Ok(NodeInfo {
         boot_id: config.boot_id()?,
         labels: config.labels.clone(),

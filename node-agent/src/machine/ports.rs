@@ -48,6 +48,7 @@ impl Machine {
             .map(|one| (one.local_address, one.remote_address));
         let udp = both_families(net::udp(), net::udp6())?
             .map(|one| (one.local_address, one.remote_address));
+
         // Skip ephemeral ports: a UDP client briefly holds one, and is indistinguishable from a
         // listener.
         let udp = listening(udp, resolver).into_iter().filter(|port| *port < FIRST_EPHEMERAL_PORT);
@@ -62,6 +63,7 @@ impl Machine {
                 Transport::Udp => ports.udp.push(port.into()),
             }
         }
+
         Ok(ports)
     }
 }
@@ -100,6 +102,7 @@ mod tests {
             .unwrap()
             .map(|one| (one.local_address, one.remote_address));
         assert!(listening(sockets, None).contains(&tcp.local_addr().unwrap().port()));
+
         let sockets = both_families(net::udp(), net::udp6())
             .unwrap()
             .map(|one| (one.local_address, one.remote_address));
@@ -122,6 +125,7 @@ mod tests {
             listening(sockets.into_iter(), Some(Ipv4Addr::new(10, 88, 0, 1))),
             [22, 80].into()
         );
+
         assert_eq!(listening(sockets.into_iter(), None), [22, 53, 80].into());
     }
 }

@@ -78,6 +78,7 @@ impl NodeConditions {
         if capabilities.firewall {
             probes.extend([NodeProbe::Dns, NodeProbe::Forwarding]);
         }
+
         probes.extend(capabilities.addresses.iter().copied().map(NodeProbe::Link));
         probes.extend(
             self.machine
@@ -86,6 +87,7 @@ impl NodeConditions {
                 .iter()
                 .map(|shared| NodeProbe::SharedPath(shared.path.clone())),
         );
+
         probes
     }
 
@@ -95,6 +97,7 @@ impl NodeConditions {
         } else {
             HANG_TIMEOUT
         };
+
         let mut failures = 0;
         loop {
             let mut check = pin!(self.check(&probe));

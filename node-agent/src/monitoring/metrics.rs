@@ -73,6 +73,7 @@ impl Exporter {
             on_request.cancel();
             async move { Ok::<_, Infallible>(respond(exporter.handle(request, &peer).await)) }
         });
+
         let mut http = Builder::new(TokioExecutor::new());
         http.http1().max_buf_size(HEADERS_BYTES_MAX.into());
         let limit = u32::from(HEADERS_BYTES_MAX);
@@ -80,6 +81,7 @@ impl Exporter {
             .max_concurrent_streams(1)
             .max_header_list_size(limit)
             .initial_stream_window_size(limit);
+
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
         if requested.run_until_cancelled(connection.as_mut()).await.is_none() {
             connection.as_mut().graceful_shutdown();
@@ -99,6 +101,7 @@ impl Exporter {
                 "a node agent serves users only GET /metrics".into(),
             ));
         }
+
         self.access.check(request.headers(), peer).await?;
         let (_turn, exporter) = (self.turn.lock().await, self.clone());
         let scraped = self.machine.blocking(move |_| Ok(exporter.scrape())).await;
@@ -110,22 +113,26 @@ impl Exporter {
         let age_ms = self.contact.current().renewed_ms.map(|_| self.contact.silence_ms());
         let mut scrape = Scrape::new(machine.credentials.certificate().map(|own| own.expires_ms));
         let capacity = machine.about.capacity;
+
         scrape.add(
             "machine_cpu_cores",
             "CPU that the node offers",
             capacity.cpu_millis as f64 / 1000.0,
         );
+
         scrape.add("machine_memory_bytes", "Memory that the node offers", capacity.memory_bytes);
         scrape.add(
             "dray_agent_leader_contact_age_seconds",
             "Time since a leader last acknowledged a heartbeat",
             age_ms.map(seconds),
         );
+
         // A frozen container may have become another node's without this one hearing of it.
         let skips_frozen = age_ms.is_none_or(|age_ms| age_ms > CONTACT_AGE_MAX_MS);
         let assignment = self.node.assignment();
         containers::add(&mut scrape, machine, &assignment, skips_frozen);
         containers::add_volumes(&mut scrape, machine, &assignment);
+
         scrape.into_text()
     }
 }

@@ -74,6 +74,7 @@ impl RecentSamples {
             kept_ms = if keeps { *at_ms } else { kept_ms };
             keeps
         });
+
         samples.push_back((now_ms, usage));
     }
 }
@@ -96,12 +97,14 @@ pub(crate) async fn run_sampler(
         let sample = move |machine: &Machine| {
             (is_due || is_memory_high(machine)).then(|| read(machine, &assignment)).transpose()
         };
+
         match machine.blocking(sample).await {
             Ok(Some(now)) => {
                 has_new_tasks = before.at_ms == 0
                     || now.tasks.iter().any(|(id, running)| {
                         !running.is_empty() && before.tasks.get(id).is_none_or(BTreeMap::is_empty)
                     });
+
                 if before.at_ms > 0 {
                     let is_migrating = !node.assignment().migrations.is_empty();
                     histories.send_modify(|histories| {
@@ -109,11 +112,13 @@ pub(crate) async fn run_sampler(
                     });
                     samples.push(histories.borrow().last(), unix_ms());
                 }
+
                 before = now;
             }
             Ok(None) => {}
             Err(error) => tracing::warn!("failed to measure usage: {error:#}"),
         }
+
         tokio::time::sleep(Duration::from_millis(FAST_INTERVAL_MS)).await;
     }
 }
@@ -151,6 +156,7 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
         let volumes = task.volumes.iter().map(|volume| local_volume(machine, &volume.dir));
         volume_bytes.insert(task.task.clone(), volumes.map(|local| local.used_bytes()).sum());
     }
+
     let cpu = KernelStats::current().context("failed to read /proc/stat")?.total;
     let idle = cpu.idle + cpu.iowait.unwrap_or(0);
     let busy = cpu.user
@@ -161,6 +167,7 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
         .context("failed to read /proc/meminfo")?
         .mem_available
         .unwrap_or(u64::MAX);
+
     Ok(Counters {
         at_ms: boot_ms(),
         tasks,
@@ -184,6 +191,7 @@ fn record(
         let each = pairs.map(|(earlier, (later, limit))| {
             rates(earlier, later, *limit, now.at_ms - before.at_ms)
         });
+
         // A restarting task keeps its history and counts as using nothing in the meantime.
         let used = each
             .reduce(combine)
@@ -191,6 +199,7 @@ fn record(
         let volume_bytes = now.volume_bytes[&id.task];
         usage.tasks.extend(used.map(|used| (id.task.clone(), TaskUsage { volume_bytes, ..used })));
     }
+
     // Keep the last value of non-task usage during a migration, whose overhead is brief and whose
     // memory already counts for its task. Also keep it while a task has no rates yet, or that task
     // would count as non-task usage.
@@ -202,6 +211,7 @@ fn record(
         histories.other.as_ref().filter(|_| is_migrating || !is_complete).map(|other| other.last);
     usage.other = held.unwrap_or_else(|| non_task_usage(machine, usage.total(), before, now));
     histories.tasks.retain(|task, _| usage.tasks.contains_key(task));
+
     histories.record(&usage, machine.about.capacity, unix_ms());
 }
 
@@ -217,6 +227,7 @@ fn non_task_usage(
     let configured = &machine.config.capacity;
     let capacity = machine.about.capacity;
     let unused_millis = capacity.cpu_millis.saturating_sub(tasks.cpu_millis);
+
     // No migration between nodes on one kernel would escape its other processes.
     let is_inescapable = configured.cpu.is_some() && machine.config.shares_kernel();
     let cpu_millis = if is_inescapable {
@@ -224,12 +235,14 @@ fn non_task_usage(
     } else {
         unavailable_millis(unused_millis, machine.about.capabilities.cpus, before.ticks, now.ticks)
     };
+
     let taken_bytes = capacity.memory_bytes.saturating_sub(now.available_bytes);
     let bytes = if configured.memory.is_some() {
         0
     } else {
         taken_bytes.saturating_sub(tasks.unreclaimable_bytes)
     };
+
     TaskUsage {
         cpu_millis,
         working_set_bytes: bytes,
@@ -251,6 +264,7 @@ fn rates(
         |before_us, now_us| u32::try_from(rate(before_us, now_us).min(1000)).unwrap_or(1000);
     let cpu_millis = rate(before.cpu_us, now.cpu_us);
     let pressures = before.pressure.zip(now.pressure);
+
     TaskUsage {
         cpu_millis,
         cpu_pressure_permille: pressures.map(|(before, now)| share(before.cpu_us, now.cpu_us)),

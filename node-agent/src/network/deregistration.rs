@@ -71,12 +71,14 @@ impl Deregistration {
         if !has_routes && !self.has_substitute(task) {
             return;
         }
+
         if timeout(CONFIRMATION_TIMEOUT, self.until_confirmed(task)).await.is_err() {
             tracing::warn!(
                 %task,
                 "stopping the task although not all nodes have taken it out of service"
             );
         }
+
         if has_routes {
             // The ingress's node has confirmed, but Caddy may have asked its DNS just before.
             sleep(2 * TASKS_REFRESH_INTERVAL).await;
@@ -91,6 +93,7 @@ impl Deregistration {
         let mut catalog = self.catalog.watch();
         let known = catalog.wait_for(|catalog| stop_index(catalog).is_some()).await;
         let Some(index) = known.ok().and_then(|catalog| stop_index(&catalog)) else { return };
+
         let mut confirmed = self.confirmed.subscribe();
         loop {
             self.requests.send_replace(());

@@ -57,10 +57,12 @@ pub(crate) async fn run_server(machine: Machine, node: NodeHandle, catalog: Cata
             }
         }
     };
+
     let mut server =
         Server::new(DnsHandler { catalog, node, ranges, forwarder: Forwarder::default() });
     server.register_socket(udp);
     server.register_listener(tcp, TCP_TIMEOUT, TCP_RESPONSE_BUFFER);
+
     server.block_until_done().await.map_err(|error| anyhow!("{error}")).context("DNS server failed")
 }
 
@@ -87,6 +89,7 @@ impl RequestHandler for DnsHandler {
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.recursion_available = true;
         metadata.response_code = code;
+
         let builder = MessageResponseBuilder::from_message_request(request);
         let response = builder.build(metadata, &records, [], [], []);
         let sent = to.send_response(response).await;
@@ -107,10 +110,12 @@ impl DnsHandler {
         let Some(task) = assignment.owned_and_incoming().find(|task| task.ip == client) else {
             return answer(&catalog, &self.ranges, namespace::DEFAULT, name, kind);
         };
+
         let own = task.task.namespace();
         if let Some(target) = task.network.host_aliases.get(name.trim_end_matches('.')) {
             return answer_alias(&catalog, (task.ip, own), target, kind);
         }
+
         match answer(&catalog, &self.ranges, own, name, kind) {
             // Don't forward: a queried name could be used to exfiltrate data.
             Answer::Forward if task.network.egress == Egress::None => Answer::NxDomain,

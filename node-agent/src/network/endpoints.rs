@@ -59,6 +59,7 @@ pub(crate) async fn run_resolver(
     assignment.wait_for(|_| machine.network().is_ok()).await?;
     let network = machine.network()?;
     let kernel_misses = network.listen_for_misses()?;
+
     let mut resolver = EndpointResolver {
         network,
         map: EndpointMap::new(network.spec().underlay, network.endpoints().await),
@@ -68,13 +69,16 @@ pub(crate) async fn run_resolver(
         partial_change: None,
         cluster_generation: None,
     };
+
     let (event_sender, mut events) = mpsc::channel(16);
     let stream = subscription::run_stream(machine.clone(), node.clone(), event_sender);
     tokio::pin!(stream);
+
     let mut lookup_check = interval(LOOKUP_CHECK_INTERVAL);
     let mut idle_scan = interval(IDLE_SCAN_INTERVAL);
     lookup_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     idle_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut lookup_counts: BTreeMap<Option<Ipv4Addr>, u32> = BTreeMap::new();
     assignment.mark_changed();
     loop {
@@ -201,6 +205,7 @@ impl EndpointResolver<'_> {
                 Location::Local | Location::Unknown => {}
             }
         }
+
         self.flush_subscription().await;
     }
 
@@ -227,10 +232,12 @@ impl EndpointResolver<'_> {
         for address in self.pending.expire(now) {
             self.map.unsubscribe(address);
         }
+
         let oldest = self.pending.oldest();
         self.subscription.take_if(|(_, since)| {
             oldest.is_some_and(|asked| now - asked.max(*since) > SCHEDULER_REPLY_TIMEOUT)
         });
+
         self.flush_subscription().await;
     }
 

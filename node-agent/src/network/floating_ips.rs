@@ -70,6 +70,7 @@ pub(crate) async fn check_unused(machine: &Machine, task: &TaskAssignment) -> Re
     else {
         return Ok(());
     };
+
     match machine.network()?.arp_responder(address, network).await?.probe().await? {
         Some(mac) => bail!(
             "floating IP {address} is in use by the machine with MAC address {mac}; take it out \
@@ -126,11 +127,13 @@ impl FloatingIps {
         let mut assignment = self.node.watch_assignment();
         let mut known = catalog.watch();
         assignment.wait_for(|_| self.machine.network().is_ok()).await?;
+
         let _hook = AbortOnDropHandle::new(tokio::spawn(hook::run(self.clone())));
         let mut veths = self.machine.network()?.watch_veths();
         let mut repairs = interval(REPAIR_INTERVAL);
         let mut responders = BTreeMap::new();
         let mut routes = None;
+
         loop {
             let assigned = assignment.borrow_and_update().clone();
             let local: BTreeMap<_, _> = assigned
@@ -138,15 +141,18 @@ impl FloatingIps {
                 .filter_map(|task| Some(((task.instance(), task.floating_ip?), task.ip)))
                 .collect();
             responders.retain(|key, _| local.contains_key(key));
+
             for key in local.keys() {
                 let respond = || {
                     AbortOnDropHandle::new(tokio::spawn(self.clone().respond(key.0.clone(), key.1)))
                 };
                 responders.entry(key.clone()).or_insert_with(respond);
             }
+
             if let Err(error) = self.sync_routes(&catalog, &local, &mut routes).await {
                 tracing::error!("failed to update the routes to floating IPs: {error:#}");
             }
+
             tokio::select! {
                 // All arms are cancel-safe: a watch channel stays marked as changed.
                 changed = assignment.changed() => changed.context("the agent's main loop (node actor) has exited")?,
@@ -171,14 +177,17 @@ impl FloatingIps {
         let before = applied.take();
         let mut wanted: BTreeMap<_, _> =
             catalog.floating_ips().map(|(address, task, _)| (address, task)).collect();
+
         for ((id, ip), task) in local {
             if network.is_unblocked(&id.to_string()).await?.is_some() {
                 wanted.insert(ip.address, *task);
             }
         }
+
         if before.as_ref() != Some(&wanted) {
             network.set_floating_routes(&wanted).await?;
         }
+
         *applied = Some(wanted);
         Ok(())
     }
@@ -200,6 +209,7 @@ impl FloatingIps {
         let mut ticks = interval(CHECK_INTERVAL);
         let mut announced = 0;
         let responder = network.arp_responder(ip.address, ip.network).await?;
+
         // A restarted agent doesn't know whether it has yielded.
         let mut has_served = false;
         loop {
@@ -209,6 +219,7 @@ impl FloatingIps {
                 changed = veths.changed() => changed.map(|()| None).map_err(|error| anyhow!(error))?,
                 _ = ticks.tick() => None,
             };
+
             let is_unblocked = network.is_unblocked(&id.to_string()).await? == Some(true);
             // Nothing is awaited between these checks and the answer.
             let (assignment, yielded) = (self.node.assignment(), self.yielded.lock());
@@ -218,6 +229,7 @@ impl FloatingIps {
                 latest.side == Side::Source && !yielded.contains(&latest.migration)
             });
             has_served = is_unblocked || (has_served && is_leaving);
+
             match (
                 has_served && self.node.task(id).is_ok_and(|task| self.has_lease(&task)),
                 requester,

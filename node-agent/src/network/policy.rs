@@ -71,9 +71,11 @@ impl AppliedState {
                 .is_some_and(|rules| rules::only_removes(rules, wanted, &self.migrated));
         self.reload_at =
             Some(self.reload_at.unwrap_or(now + REMOVAL_DELAY)).filter(|at| can_wait && *at > now);
+
         if self.reload_at.is_none() {
             self.migrated.clear();
         }
+
         !is_current && self.reload_at.is_none()
     }
 }
@@ -109,6 +111,7 @@ impl PolicyEnforcer {
         if is_isolated || !task.network.host_aliases.is_empty() {
             self.wait_for_catalog(&id.task).await;
         }
+
         let mut guarded = self.firewall.subscribe();
         let name = id.to_string();
         let knows = |guarded: &FirewallStatus| {
@@ -116,6 +119,7 @@ impl PolicyEnforcer {
         };
         let found = timeout(FIREWALL_READY_TIMEOUT, guarded.wait_for(knows)).await;
         let found = found.context("timed out waiting for the node's firewall")??;
+
         match &found.failure {
             Some(failure) if task.network.needs_firewall() => {
                 bail!(
@@ -145,6 +149,7 @@ impl PolicyEnforcer {
     pub(crate) async fn run(self, machine: Machine, node: NodeHandle) -> Result<()> {
         let mut assignment = node.watch_assignment();
         let mut known = self.catalog.watch();
+
         // The node's network is set up before its first assignment arrives.
         assignment.wait_for(|_| machine.network().is_ok()).await?;
         assignment.mark_changed();
@@ -154,6 +159,7 @@ impl PolicyEnforcer {
         let mut applied = AppliedState::default();
         let mut checks = tokio::time::interval(HOST_CHECK_INTERVAL);
         checks.reset();
+
         loop {
             let assigned = assignment.borrow_and_update().clone();
             let catalog = known.borrow_and_update().clone();
@@ -162,6 +168,7 @@ impl PolicyEnforcer {
             {
                 tracing::error!("failed to update service IPs: {:#}", anyhow!(error));
             }
+
             let host = rules::HostPolicy {
                 allow_node_access: machine.config.open_nodes,
                 allow_metadata: machine.config.open_metadata,
@@ -169,21 +176,25 @@ impl PolicyEnforcer {
             };
             let wanted = compute_rules(assigned.clone(), catalog.clone(), host).await?;
             applied.migrated.extend(rules::migrated_away(&assigned));
+
             if applied.is_reload_due(&wanted, Instant::now()) {
                 applied.rules = self.apply_firewall(&machine, applied.rules.take(), wanted).await;
             }
+
             self.deregistration.record_applied(&catalog);
             if applied.nodes.as_ref() != Some(&catalog.nodes) {
                 match sync_encryption(&machine, &catalog).await {
                     Ok(()) => applied.nodes = Some(catalog.nodes.clone()),
                     Err(error) => tracing::error!("failed to configure WireGuard peers: {error:#}"),
                 }
+
                 if let Some(mtu) = rules::mtu(&catalog)
                     && let Err(error) = connections::set_mtu(&machine, assigned, mtu).await
                 {
                     tracing::error!("failed to set the containers' MTU to {mtu}: {error:#}");
                 }
             }
+
             tokio::select! {
                 // Both watch arms are cancel-safe: the channel stays marked as changed.
                 changed = assignment.changed() => changed.context("the agent's main loop (node actor) has exited")?,
@@ -207,12 +218,14 @@ impl PolicyEnforcer {
         let applied = machine.blocking(apply).await;
         let failure = applied.as_ref().err().map(|error| format!("{error:#}"));
         let rules = applied.ok();
+
         if let Some(failure) = &failure {
             tracing::error!(
                 "failed to install firewall rules, so this node's containers are not isolated \
                  from each other: {failure}"
             );
         }
+
         let instances = rules.iter().flat_map(|rules| rules.instances.keys().cloned()).collect();
         self.firewall.send_replace(FirewallStatus { instances, failure });
         rules
@@ -254,10 +267,12 @@ async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) -> Resul
              two nodes uses encryption: set `encryption` to the same value on both"
         );
     }
+
     if encrypts {
         let set = move |machine: &Machine| Ok(machine.network()?.set_wireguard_peers(&keys)?);
         machine.blocking(set).await?;
     }
+
     Ok(())
 }
 
@@ -283,6 +298,7 @@ fn open_services(machine: &Machine, catalog: &Catalog) -> Option<ServiceTable> {
         services.attach(&cgroup, spec.services, spec.resolver)?;
         anyhow::Ok(services)
     };
+
     let log = |error: &_| {
         tracing::error!("service IPs are unavailable to containers on this node: {error:#}")
     };
@@ -327,6 +343,7 @@ mod tests {
         ));
         assert!(!is_due(with_instances(&[1, 2]), Duration::ZERO));
         assert!(!is_due(with_instances(&[1]), REMOVAL_DELAY / 2));
+
         assert!(is_due(with_instances(&[1]), REMOVAL_DELAY));
     }
 }

@@ -51,9 +51,11 @@ pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Res
             }
         }
     }
+
     let instances = join_all(ids.iter().map(|id| inspect(parts, id, assignment))).await;
     let observed = ObservedState { instances: ids.iter().cloned().zip(instances).collect() };
     sweep_links(&parts.lifecycle.machine, &observed).await;
+
     let known = assignment.volumes.keys().cloned().collect();
     if let Err(error) = parts
         .lifecycle
@@ -63,6 +65,7 @@ pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Res
     {
         tracing::warn!("failed to release the volumes of removed containers: {error:#}");
     }
+
     Ok(observed)
 }
 
@@ -84,6 +87,7 @@ pub(crate) async fn inspect(
         Ok(Err(error)) => failed(format!("{error:#}")),
         Err(_) => unknown(parts, id),
     };
+
     if matches!(instance.stage, InstanceStage::Exited | InstanceStage::Failed) {
         kill_sidecars(machine, id);
         if let Some(cause) = exit_cause(machine, id) {
@@ -96,6 +100,7 @@ pub(crate) async fn inspect(
             };
         }
     }
+
     observe_containers(machine, id, &mut instance);
     tracing::info!(instance = %id, stage = ?instance.stage, "adopted");
     instance
@@ -129,6 +134,7 @@ fn merge_states(mut main: ShimState, sidecars: &[Option<ShimState>]) -> ShimStat
             };
         }
     }
+
     main
 }
 
@@ -158,6 +164,7 @@ fn live(
         // container will be running.
         return unknown(parts, id);
     }
+
     let is_started =
         state.phase == ContainerPhase::Running || state.held == Some(RestoreHook::PostRestore);
     let mut watched = if is_started { watch_sidecars(&parts.lifecycle, id) } else { Ok(()) };
@@ -165,16 +172,19 @@ fn live(
         watched =
             watched.and_then(|()| watch(parts.lifecycle.clone(), id.clone(), container).map(drop));
     }
+
     if let Err(error) = watched {
         tracing::warn!(instance = %id, "{error:#}");
         return unknown(parts, id);
     }
+
     // A container that CRIU is restoring gets its limits when it resumes.
     if state.held.is_none()
         && let Err(error) = lift_throttle(&parts.lifecycle.machine, id)
     {
         tracing::warn!(instance = %id, "{error:#}");
     }
+
     let mut instance = match state.phase {
         ContainerPhase::Running if recover_pause(&parts.lifecycle.machine, id, state.paused) => {
             Instance { pause: PauseState::On, ..Instance::new(InstanceStage::Running, unix_ms()) }
@@ -197,9 +207,11 @@ fn live(
     instance.health = task_health(&parts.lifecycle.machine, id);
     instance.filling = state.loading_pages;
     instance.has_run |= state.phase == ContainerPhase::Running;
+
     if state.loading_pages {
         fetch(&parts.target, id);
     }
+
     instance
 }
 

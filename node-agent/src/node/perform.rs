@@ -66,6 +66,7 @@ pub(crate) async fn perform(
             | InstanceAction::Remove
             | InstanceAction::Checkpoint(_)
     );
+
     let event = match action {
         InstanceAction::Start(task) => start_and_report(&parts, &id, &task, &cancel).await,
         InstanceAction::StopSidecar(name) => {
@@ -119,12 +120,14 @@ pub(crate) async fn perform(
         }
         InstanceAction::Cancel => None,
     };
+
     if let Some(event) = event {
         if let InstanceEvent::StartFailed { message } | InstanceEvent::Broken { message } = &event {
             tracing::warn!(instance = %id, "{message}");
         }
         parts.lifecycle.node.send_event(&id, event).await;
     }
+
     if ends_a_transfer {
         trim_heap_soon().await;
     }
@@ -183,9 +186,11 @@ async fn start_and_report(
         let failed = |error| InstanceEvent::StartFailed { message: format!("{error:#}") };
         return Some(error.downcast().map_or_else(failed, InstanceEvent::InitFailed));
     }
+
     let health = probe::init_health(&parts.lifecycle.machine, id, task).await;
     parts.lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
     parts.lifecycle.node.send_event(id, InstanceEvent::Started).await;
+
     // The container's exit may be reported from now on. If the watcher is gone, it has already
     // reported the exit.
     let _ = sender.send(());

@@ -114,6 +114,7 @@ impl StateStore {
             .map_or(Assignment { schedulers, ..Assignment::default() }, |file| {
                 Arc::unwrap_or_clone(file.assignment)
             });
+
         let synced = read_json::<PositionOnly>(&self.synced_path())?.and_then(|file| file.position);
         let position = LogPosition::latest([synced, assignment.position]);
         Ok(PersistedState {
@@ -182,6 +183,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(open_store(dir.path()).read().unwrap(), PersistedState::default());
         open_store(dir.path()).write(&sample_state()).unwrap();
+
         let assignment =
             Assignment { generation: 0, ..Assignment::clone(&sample_state().assignment) };
         assert_eq!(
@@ -197,6 +199,7 @@ mod tests {
         for name in ["assignment.json", "assignment.json.new"] {
             std::fs::write(open_store(dir.path()).run_dir.join(name), "null").unwrap();
         }
+
         open_store(dir.path()).write(&sample_state()).unwrap();
         assert_eq!(
             (mode("run/assignment.json"), mode("state/addressing.json"), mode("state")),
@@ -211,6 +214,7 @@ mod tests {
         std::fs::remove_dir(dir.path().join("state")).unwrap();
         assert!(lost.write(&sample_state()).is_err());
         assert!(lost.assignment_path().exists());
+
         let found = open_store(dir.path());
         std::fs::remove_dir_all(dir.path().join("run")).unwrap();
         assert!(found.write(&sample_state()).is_err());
@@ -257,10 +261,12 @@ mod tests {
         open_store(dir.path())
             .write(&PersistedState { assignment: assignment.into(), ..sample_state() })
             .unwrap();
+
         let synced =
             Assignment { position: Some(at(7)), ..Assignment::clone(&sample_state().assignment) };
         open_store(dir.path()).write_synced(&synced).unwrap();
         assert_eq!(open_store(dir.path()).read().unwrap().assignment.position, Some(at(9)));
+
         let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };
         assert_eq!(rebooted.read().unwrap().assignment.position, Some(at(7)));
         assert_eq!(rebooted.read_synced().unwrap(), Some(synced));

@@ -80,6 +80,7 @@ fn wait_with_output(mut exec: Exec) -> Result<(ExecExit, String)> {
     let Some(ExecStdio::Pipes { stdin, stdout, stderr }) = exec.take_stdio() else {
         return Err(anyhow!("exec session has no stdio pipes"));
     };
+
     drop(stdin);
     let mut outputs = vec![File::from(stdout), File::from(stderr)];
     let mut captured = Vec::new();
@@ -90,6 +91,7 @@ fn wait_with_output(mut exec: Exec) -> Result<(ExecExit, String)> {
             Err(rustix::io::Errno::INTR) => continue,
             polled => polled?,
         };
+
         let ready: Vec<bool> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
         let mut heard = ready[1..].iter();
         outputs.retain_mut(|output| {

@@ -48,6 +48,7 @@ pub(crate) async fn run_pre_stop(
     if limit.is_zero() || member.finished(machine).is_some() {
         return;
     }
+
     // A stopping container can't migrate, so the hook needs no mutual exclusion with migrations.
     if let Err(failure) = run(machine, &ProbeLocks::default(), (&member, &own), hook, limit).await {
         let message = format!(

@@ -33,6 +33,7 @@ pub(super) async fn get(
         .fold(Request::get(path), |request, (name, value)| request.header(name, value))
         .body(String::new())
         .map_err(|error| failure(format!("invalid HTTP request for :{port}{path}: {error}")))?;
+
     let answer = match scheme {
         Scheme::Http => send(stream, request).await,
         Scheme::Https => {
@@ -46,6 +47,7 @@ pub(super) async fn get(
     };
     let status =
         answer.map_err(|_| failure(format!("no valid HTTP response from :{port}{path}")))?.status();
+
     if status.is_success() || status.is_redirection() {
         Ok(())
     } else {

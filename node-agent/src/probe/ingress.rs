@@ -31,6 +31,7 @@ pub(crate) async fn inspect_ingress(
     for host in hosts.into_iter().filter(|_| found.loaded) {
         found.certificates.extend(certificate(ip, &host).await.map(|der| (host, der.into())));
     }
+
     found
 }
 

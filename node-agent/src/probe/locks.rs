@@ -32,9 +32,11 @@ impl ProbeLocks {
         if let Some(known) = all.get(id).and_then(Weak::upgrade) {
             return known;
         }
+
         all.retain(|_, turn| turn.strong_count() > 0);
         let turn = Arc::default();
         all.insert(id.clone(), Arc::downgrade(&turn));
+
         turn
     }
 }

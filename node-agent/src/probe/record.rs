@@ -54,6 +54,7 @@ pub(super) fn task_health_with(
             load_health(machine, member).map(|record| record.status).unwrap_or_default()
         }
     };
+
     let all = list_containers(machine, id).unwrap_or_else(|_| vec![InstanceContainer::main(id)]);
     let standings = all.iter().filter_map(|member| {
         let health_status = match member.finished(machine) {

@@ -62,6 +62,7 @@ async fn probe_headers_override_defaults() {
         http::get(connect(Ipv4Addr::LOCALHOST, address.port()).await?, Scheme::Http, "/", &headers)
             .await
     };
+
     let serving = async {
         let mut request = [0; 1024];
         let count = listener.accept().await.unwrap().0.read(&mut request).await.unwrap();
@@ -81,6 +82,7 @@ async fn https_accepts_any_certificate() {
     let acceptor = TlsAcceptor::from(Arc::new(
         config.with_single_cert(vec![made.cert.der().clone()], key).unwrap(),
     ));
+
     let (listener, address) = listen().await;
     let asking = async {
         let stream = connect(Ipv4Addr::LOCALHOST, address.port()).await?;
@@ -110,6 +112,7 @@ async fn grpc_probe_uses_standard_health_service() {
     let (listener, address) = listen().await;
     let (reporter, service) = tonic_health::server::health_reporter();
     reporter.set_service_status("shop", tonic_health::ServingStatus::NotServing).await;
+
     let server = tonic::transport::Server::builder().add_service(service);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     for (service, expected) in [

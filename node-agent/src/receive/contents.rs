@@ -31,6 +31,7 @@ pub(super) fn verify(
             "content verification failed: the source sent no checksums of the memory of {member}"
         );
     }
+
     if let Some(archive) = find_without_checksums(files.keys(), expected) {
         bail!("content verification failed: the source sent no checksums of archive `{archive}`");
     }
@@ -51,6 +52,7 @@ pub(super) fn verify(
             .with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
         source.compare(&target)?;
     }
+
     Ok(())
 }
 
@@ -78,10 +80,12 @@ mod tests {
             Archive::Files,
             volume.clone(),
         ];
+
         let mut expected =
             TreeChecksums::from([(Archive::Files.to_string(), Checksums::default())]);
         assert_eq!(find_without_checksums(arrived.iter(), &expected), Some(&volume));
         expected.insert(volume.to_string(), Checksums::default());
+
         assert_eq!(find_without_checksums(arrived.iter(), &expected), None);
     }
 }

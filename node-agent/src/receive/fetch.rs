@@ -62,6 +62,7 @@ pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
         let known =
             assignment.wait_for(|now| now.generation > 0 || incoming(now, &id).is_some()).await;
         let Some(migration) = known.ok().and_then(|now| incoming(&now, &id)) else { return };
+
         let members = loop {
             match active_containers(&target.machine, &id) {
                 Ok(members) => break members,
@@ -72,6 +73,7 @@ pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
             tokio::time::sleep(SOURCE_RETRY_DELAY).await;
         };
         join_all(members.iter().map(|member| fetch_until_done(&target, member))).await;
+
         target.transfers.remove(migration.migration);
     });
 }
@@ -113,6 +115,7 @@ async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) 
                 }
             },
         };
+
         if let Some(reason) = lost
             && let Err(error) = report_memory_lost(&container, &reason).await
         {
@@ -122,6 +125,7 @@ async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) 
                  {error:#}"
             );
         }
+
         tokio::time::sleep(SOURCE_RETRY_DELAY).await;
     }
 }
@@ -132,10 +136,12 @@ async fn paging_container(target: &MigrationTarget, id: &InstanceContainer) -> O
         let Adopted::Live(container, state) = find(&target.machine, id).await.ok()? else {
             return None;
         };
+
         if state.phase != ContainerPhase::Prepared {
             return (state.loading_pages || state.phase == ContainerPhase::Restoring)
                 .then_some(container);
         }
+
         tokio::time::sleep(SIDECAR_POLL_INTERVAL).await;
     }
 }
@@ -178,6 +184,7 @@ async fn session(
     let container = container.clone();
     let pager = blocking(move || Ok(container.supply_pages()?)).await?;
     let pager = register_async(pager)?;
+
     loop {
         let waits = !urgent.pending.is_empty() || !background.pending.is_empty();
         let has_room = urgent.has_capacity() && background.has_capacity();
@@ -220,6 +227,7 @@ impl PageStream {
         let (requests, stream) = mpsc::channel(MAX_PENDING_REQUESTS + 1);
         let start = PagesStart { migration: migration.to_string(), background };
         requests.try_send(PagesRequest { message: Some(Message::Start(start)) })?;
+
         let opened = source.pages(ReceiverStream::new(stream));
         let opened = tokio::time::timeout(SOURCE_RESPONSE_TIMEOUT, opened)
             .await
@@ -278,6 +286,7 @@ async fn deliver(
             "the source sent pages that were not requested"
         );
         zeros = zeros.subtract(&pages.ranges);
+
         let mut data = pages.data;
         for span in pages.ranges.iter() {
             for start in (span.start..span.end).step_by(SUPPLY_BYTES_MAX) {
@@ -291,8 +300,10 @@ async fn deliver(
             }
         }
     }
+
     for pages in zeros.iter() {
         send_to_pager(pager, PageResponse::Zero { process, pages }).await?;
     }
+
     Ok(())
 }

@@ -214,10 +214,12 @@ impl IncomingFilesystems {
                     IdentityRefusal::BirthTime(format!("on descriptor {}", lock.fd))
                 );
             }
+
             if !locks.is_empty() {
                 identity.admit_with(Some("a file"), self.renumbering)?;
             }
         }
+
         Ok(())
     }
 
@@ -347,6 +349,7 @@ impl IncomingFilesystems {
             }
             self.destinations.insert(archive, ArchiveDestination::Tree(tree));
         }
+
         Ok(())
     }
 
@@ -378,6 +381,7 @@ impl SpareFiles {
             Some(SpareSource::CreatedIn(dir)) => Some(create_unnamed(File::open(dir)?)?),
             None => None,
         };
+
         spare.ok_or_else(|| {
             io::Error::other(format!(
                 "the task has had too many large deleted files in {mount:?}; try again"

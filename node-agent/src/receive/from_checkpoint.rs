@@ -55,6 +55,7 @@ pub(crate) async fn restore_checkpoint(
     let mut ready = PreparedRestore::new(target, id, task, registered).await?;
     // Sockets may be bound to the address of the checkpointed task.
     ready.secondary_ip = Some(file.header().subject.ip).filter(|ip| *ip != task.ip);
+
     let ip = task.ip;
     let volumes = task.volumes.clone();
     let previous_first_id = Some(file.header().first_id);
@@ -72,6 +73,7 @@ pub(crate) async fn restore_checkpoint(
         ready.abort().await;
         return Err(error);
     }
+
     target.machine.failpoint("checkpoint-restored").await?;
     ready.ensure_held().await?;
     loop {
@@ -148,14 +150,17 @@ async fn replay_and_restore(
             let _ = to.blocking_send(Err(Status::data_loss(format!("{error:#}"))));
         }
     });
+
     // There is no source to respond to, so responses are discarded.
     let (answer, _) = mpsc::channel(1);
     let mut clock = Stopwatch::start(Side::Target);
     let mut received =
         receive_all(inbox, ready, ReceiverStream::new(messages), &answer, &mut clock).await?;
+
     // Counters that go back to an earlier value would look like a reset and a leap.
     received.metadata.totals.clear();
     reading.await.map_err(|_| anyhow!("worker thread panicked"))?;
     next_generation(machine, id)?;
+
     ready.restore(received, &mut clock).await
 }

@@ -113,16 +113,19 @@ impl Inbox {
             if self.finishing.iter().any(|ending| ending.archive.to_string() == chunk.archive) {
                 self.drain().await?;
             }
+
             ensure!(
                 self.open.len() < OPEN_ARCHIVES_MAX,
                 "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file \
                  archives"
             );
+
             let archive: Archive = chunk.archive.parse()?;
             let files = self.files.destinations.remove(&archive);
             let begun = ArchiveWorker::spawn(self, archive, files);
             self.open.insert(chunk.archive.clone(), begun);
         }
+
         let Some(unpacking) = self.open.get(&chunk.archive) else { return Ok(()) };
         let part = ArchivePart::Data { coding: chunk.coding, data: chunk.data };
         let fed = unpacking.feed(part, chunk.last).await;
@@ -131,6 +134,7 @@ impl Inbox {
         {
             self.finishing.push(unpacking);
         }
+
         if fed { Ok(()) } else { self.drain().await.map(drop) }
     }
 
@@ -191,6 +195,7 @@ impl Inbox {
             let settled = storing.drain().await;
             self.retain_page_writer(storing, settled).await?;
         }
+
         for unpacking in std::mem::take(&mut self.finishing) {
             let archive = unpacking.archive.clone();
             match unpacking.join().await? {
@@ -202,6 +207,7 @@ impl Inbox {
                 }
             }
         }
+
         Ok(self.bytes)
     }
 
@@ -243,11 +249,13 @@ impl Inbox {
             self.open.is_empty(),
             "the migration source ended the transfer with an incomplete file archive"
         );
+
         ensure!(
             self.bytes == sent_bytes,
             "received {} bytes, but the source sent {sent_bytes}",
             self.bytes
         );
+
         let mut files = std::mem::take(&mut self.files);
         let mut memory = BTreeMap::new();
         if let Some(storing) = self.page_writer {
@@ -265,12 +273,14 @@ impl Inbox {
                 memory.insert(container, sealed);
             }
         }
+
         files.finish_trees()?;
         files.check_late_locks(
             &self.target.machine,
             &self.incoming.identity,
             self.pre_restore.locks(),
         )?;
+
         clock.lap("receive");
         // If checksums are required but were not sent, an empty list makes verification fail.
         let required =
@@ -282,12 +292,14 @@ impl Inbox {
             files = self.target.machine.blocking_for(&self.incoming.id, verify).await?;
             clock.lap("checksums");
         }
+
         files.complete_roots(&self.target.machine, &memory)?;
         if !self.incoming.volumes.is_empty() {
             let complete = move |machine: &Machine| files.complete_volumes(machine).map(|()| files);
             files = self.target.lifecycle.run_tracked(&self.incoming.id, complete).await?;
             clock.lap("volumes");
         }
+
         // Closing the unused spare files deletes them, which the frozen task needn't wait for.
         self.target.lifecycle.workers.spawn(&self.incoming.id, move || drop(files));
         self.target.machine.failpoint("target-sealed").await?;

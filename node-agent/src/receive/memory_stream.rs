@@ -40,6 +40,7 @@ pub(crate) async fn receive(
     let id = incoming(&target, &source, migration, Epoch(start.epoch))?;
     let commands = wait_for_store(&target, &id).await?;
     let (responses, receiver) = mpsc::channel(4);
+
     tokio::spawn(async move {
         if let Err(error) = receive_pages(requests, &commands, &responses).await {
             tracing::warn!(instance = %id, "failed to receive parallel memory stream: {error:#}");
@@ -47,6 +48,7 @@ pub(crate) async fn receive(
             let _ = responses.send(Err(rpc::aborted(error))).await;
         }
     });
+
     Ok(receiver.into())
 }
 
@@ -102,5 +104,6 @@ async fn receive_pages(
             other => bail!("unexpected message on a memory stream: {other:?}"),
         }
     }
+
     Ok(())
 }

@@ -57,6 +57,7 @@ pub(crate) async fn receive(
             return Err(Status::failed_precondition(format!("{error:#}")));
         }
     };
+
     let pages = target.page_streams.expect(migration, &incoming.migration.peer);
     let requests = Requests { messages, pages };
     let (responses, receiver) = mpsc::channel(4);
@@ -65,6 +66,7 @@ pub(crate) async fn receive(
         let task = &incoming.migration.task;
         let volumes = task.volumes.clone();
         let verify = Some(incoming.migration.params.verify);
+
         let task = IncomingTask {
             id,
             ip: task.ip,
@@ -74,6 +76,7 @@ pub(crate) async fn receive(
             volumes,
             verify,
         };
+
         match run_migration(&target, &incoming, task, requests, &responses).await {
             Ok(steps) => {
                 target.node.send_event(&incoming.id, InstanceEvent::Restored { steps }).await
@@ -81,15 +84,18 @@ pub(crate) async fn receive(
             Err(error) => {
                 tracing::warn!(instance = %incoming.id, "failed to receive migration: {error:#}");
                 let reason = format!("{error:#}");
+
                 // The migration record names the node that failed.
                 let source_prefix =
                     error.is::<SourceFailed>().then(|| format!("{}: ", incoming.migration.peer));
                 fail(&target, &incoming, &(source_prefix.unwrap_or_default() + &reason)).await;
+
                 // The send fails only if the source has disconnected.
                 let _ = responses.send(Err(Status::aborted(reason))).await;
             }
         }
     });
+
     Ok(receiver.into())
 }
 
@@ -104,11 +110,13 @@ fn check_compatibility(
         start.task == incoming.id.task.to_string(),
         "the source sent a task that does not belong to this migration"
     );
+
     let source = TransferPeer {
         node: &incoming.migration.peer,
         supported: VersionRange::only(start.version),
     };
     negotiate(source, TransferPeer { node: &target.machine.config.name, supported: versions() })?;
+
     let (demand, unmet) =
         check_requirements(&target.machine, &target.node.assignment().volumes, &start.needs)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
@@ -121,6 +129,7 @@ fn check_compatibility(
         "task cannot be migrated to this node: `first_id` is {here} on the target and {there} on \
          the source; restart the task instead"
     );
+
     Ok(demand)
 }
 
@@ -152,6 +161,7 @@ async fn run_migration(
     let (registered_tx, registered_rx) = oneshot::channel();
     let mut ready =
         PreparedRestore::new(target, &incoming.id, &incoming.migration.task, registered_rx).await?;
+
     // The node's event loop already knows the incoming task, so its exit can be reported from now
     // on.
     let _ = registered_tx.send(());
@@ -163,6 +173,7 @@ async fn run_migration(
     if done.is_err() {
         ready.abort().await;
     }
+
     done
 }
 
@@ -192,6 +203,7 @@ async fn receive_and_restore(
     warm_up_after_commit(target, &incoming.migration, std::mem::take(&mut received.page_cache));
     ready.restore(received, &mut clock).await?;
     target.machine.failpoint("target-restored").await?;
+
     let take_over = crate::network::floating_ips::take_over(&target.machine, &incoming.migration);
     clock.split("verify", tokio::try_join!(ready.ensure_held(), take_over)?.0);
     Ok(clock.steps)

@@ -178,12 +178,14 @@ impl PreRestore {
             verify: migration.params.verify,
             cancel: cancel.clone(),
         };
+
         let (commands, inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = self.target.lifecycle.workers.spawn(&self.id, move || {
             // An incomplete copy dies with its thread, which therefore can't be one of a pool.
             on_own_thread(|| builder.run(&first, inbox, pages))?
         });
         self.phase = Phase::Building { commands, work, _cancel: cancel.drop_guard() };
+
         Ok(())
     }
 
@@ -360,6 +362,7 @@ impl Builder {
                     shares_files,
                 )?;
             }
+
             machine
                 .runtime
                 .adopt_blank(bundle, deferred_locks.remove(number).unwrap_or_default())?;

@@ -48,6 +48,7 @@ pub(crate) async fn release(target: &MigrationTarget, id: &InstanceId) -> Instan
         target.machine.failpoint("target-committed").await?;
         try_release(target, id, &target.node.task(id)?).await
     };
+
     match released.await {
         Ok(frozen_us) => {
             let step = step(Side::Target, "resume", started_us, started.elapsed());
@@ -104,6 +105,7 @@ pub(super) async fn try_release(
             if machine.config.hand_over_mounts {
                 take_locks(machine, id)?;
             }
+
             // All containers resume together. The main container goes last: while it is still held,
             // a restarted agent releases all of them.
             let mut released = Vec::new();
@@ -116,14 +118,17 @@ pub(super) async fn try_release(
                 }
                 released.push(container);
             }
+
             released.iter().rev().try_for_each(run)?;
 
             // CRIU has unmapped its code by now.
             restore_limits(machine, id);
             Ok(())
         };
+
         target.machine.blocking_for(id, resume).await
     };
+
     // The container's sockets are restored, so no packet will trigger a TCP reset.
     match packets {
         // Resume and connect concurrently, since both take time. Outgoing packets are buffered
@@ -139,9 +144,11 @@ pub(super) async fn try_release(
             resume.await?;
         }
     }
+
     if let Err(error) = target.machine.failpoint("target-filling").await {
         tracing::warn!(instance = %id, "ignoring error after container resumed: {error:#}");
     }
+
     Ok(frozen_us)
 }
 
@@ -161,6 +168,7 @@ fn take_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
         }
         container.take_locks()?;
     }
+
     Ok(())
 }
 
@@ -197,6 +205,7 @@ async fn connect(
     let network = machine.network()?;
     let name = id.to_string();
     unblock_traffic(machine, &name, ip).await?;
+
     if let Some(PacketBuffers { incoming, outgoing, .. }) = packets {
         let released = network.release_to_instance(incoming, &name).await.map(drop);
         if let Err(error) = released.and_then(|()| network.release_outgoing(outgoing).map(drop)) {
@@ -204,9 +213,11 @@ async fn connect(
             tracing::warn!(instance = %id, "failed to deliver buffered packets: {error}");
         }
     }
+
     if let Err(error) = network.announce(ip) {
         tracing::warn!(instance = %id, "failed to announce task address: {error}");
     }
+
     Ok(())
 }
 
@@ -227,6 +238,7 @@ async fn unblock_traffic(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<
             lowered => return Ok(lowered?),
         }
     }
+
     Ok(())
 }
 

@@ -55,6 +55,7 @@ pub(crate) fn check_requirements(
     offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes)
         + stored_volume_bytes(machine, copies, &demand);
     offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
+
     let mut unmet = needs.unmet(&offer);
     unmet.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
     let allowed_bytes = machine.limits.container_files_bytes;

@@ -84,6 +84,7 @@ impl PreparedRestore {
         };
         let container = target.machine.blocking_for(id, adopt).await?;
         let events = watch_after(registered, target.lifecycle.clone(), id.clone(), &container)?;
+
         let incoming = Some(target.machine.network()?.prepare_incoming(ip)?);
         Ok(PreparedRestore {
             target: target.clone(),
@@ -220,9 +221,11 @@ impl PreparedRestore {
         if !received.memory.is_empty() {
             target.node.send_event(id, InstanceEvent::Filling).await;
         }
+
         let _setup = target.machine.runtime.device_numbers().guard_setup();
         start_restore(&self.container, received.memory.remove(&0)).await?;
         fetch(target, id);
+
         let pid = wait_for_hook(&mut self.events, RestoreHook::SetupNamespaces).await?;
         target.machine.failpoint("target-joining").await?;
         let init = match init_of(&self.container).await {
@@ -230,6 +233,7 @@ impl PreparedRestore {
             Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
         };
         clock.lap("restore namespaces");
+
         let joined = connect_namespace(
             &target.machine,
             id,
@@ -237,6 +241,7 @@ impl PreparedRestore {
             &init,
         )
         .await;
+
         clock.lap("connect");
         let continued = async {
             let outgoing = joined?;
@@ -246,19 +251,23 @@ impl PreparedRestore {
             Ok(outgoing) => outgoing,
             Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
         };
+
         if !self.share_processes {
             for Sidecar { member, container, .. } in &self.sidecars {
                 start_restore(container, received.memory.remove(&member.number)).await?;
             }
         }
+
         // Runs while CRIU creates the processes, none of which has executed yet.
         route_flows(&self.target.machine, &received.metadata).await?;
         self.await_processes(std::mem::take(&mut received.memory)).await?;
         target.machine.failpoint("target-restoring").await?;
+
         let namespace = netns_of(&init)?;
         let unblocked = blocking(move || Ok(loopback::unblock(namespace)?)).await;
         unblocked.context("failed to unblock the container's loopback interface")?;
         wake_senders(&target.machine, id);
+
         Ok((pid, outgoing))
     }
 
@@ -293,14 +302,17 @@ impl PreparedRestore {
                 let _none = live(machine, &member).map(|(container, _)| container.release());
                 continue;
             }
+
             for health in reported.health.iter() {
                 save_health(machine, &member, health);
             }
+
             let (container, _) =
                 live(machine, &member).map_err(|error| member.error_context(error))?;
             let events = watch_sidecar(&self.target.lifecycle, member.clone(), &container)?;
             self.sidecars.push(Sidecar { member, container, events });
         }
+
         Ok(())
     }
 
@@ -313,11 +325,13 @@ impl PreparedRestore {
             let others = try_join_all(self.sidecars.iter_mut().map(Sidecar::restored));
             return futures::try_join!(others, main).map(drop);
         }
+
         main.await?;
         for sidecar in &mut self.sidecars {
             start_restore(&sidecar.container, memory.remove(&sidecar.member.number)).await?;
             sidecar.restored().await?;
         }
+
         Ok(())
     }
 
@@ -335,11 +349,13 @@ impl PreparedRestore {
                 member.name
             );
         }
+
         let container = self.container.clone();
         let state = blocking(move || Ok(container.status()?)).await?;
         if state.held == Some(RestoreHook::PostRestore) {
             return Ok(state.verified_us);
         }
+
         Err(failure_reason(&mut self.events)
             .await
             .unwrap_or_else(|| anyhow!("CRIU's restore ended before the migration was committed")))
@@ -388,12 +404,14 @@ async fn connect_namespace(
     let blocked = blocking(move || Ok(loopback::block(namespace)?)).await;
     blocked.context("failed to block the container's loopback interface")?;
     connect(machine, id, (ip, floating_ip), init).await?;
+
     if let Some(secondary_ip) = secondary_ip {
         let added = add_loopback_address(&NetNs::from(netns_of(init)?), secondary_ip).await;
         added.with_context(|| {
             format!("failed to add secondary address {secondary_ip} to the container")
         })?;
     }
+
     Ok(machine.network()?.buffer_outgoing(&id.to_string()).await?)
 }
 

@@ -88,6 +88,7 @@ impl PageWriter {
         let share = target.budget.reserve(needs_bytes)?;
         let members = list_containers(&target.machine, id)?;
         let containers = members.len() as u64;
+
         // The memory usage per container is unknown, so split the reservation only if it is too
         // small for the whole task.
         let divided_bytes = share.bytes / containers / PAGE_BYTES * PAGE_BYTES;
@@ -99,6 +100,7 @@ impl PageWriter {
             spare_files,
             store_bytes,
         };
+
         // The main container always gets a pager, which reports when the task has all of its
         // memory.
         memory.store(0)?;
@@ -112,6 +114,7 @@ impl PageWriter {
             }
             Ok(memory.stores)
         });
+
         target.stores.send_modify(|stores| drop(stores.insert(id.clone(), commands.clone())));
         let arriving = StoreRegistration { stores: target.stores.clone(), id: id.clone() };
         Ok(PageWriter { commands, work, _reservation: share, _registration: arriving })
@@ -159,6 +162,7 @@ impl TaskStores {
             (container as usize) < self.members.len(),
             "process {process} belongs to no container of the task"
         );
+
         let store = match self.stores.entry(container) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
@@ -204,6 +208,7 @@ fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
         StoreCommand::Barrier(done) => drop(done.send(())),
         StoreCommand::Stop => {}
     }
+
     Ok(())
 }
 
@@ -249,6 +254,7 @@ mod tests {
                 &Ranges::from_iter([Span { start: page, end: page + (1 << 30) + 4 * page }]),
             )
             .unwrap();
+
         check_size_limit([&store], page).unwrap();
         store.write(1, 1 << 40, &[1; 4096]).unwrap();
         let refused = check_size_limit([&store], page).unwrap_err().to_string();

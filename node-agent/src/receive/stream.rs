@@ -32,6 +32,7 @@ pub(super) async fn read_start(
     else {
         return Err(Status::invalid_argument("the first message must identify the migration"));
     };
+
     Ok((
         start.migration.parse().map_err(|_| Status::invalid_argument("invalid migration ID"))?,
         start,
@@ -64,11 +65,13 @@ pub(crate) async fn receive_all(
             anyhow!("the migration source's stream failed: {}", agent_error_message(&status))
         })?;
         inbox.count(&request);
+
         if std::mem::take(&mut between_rounds) {
             // Reset the timer for each round, so that the final timings cover only the data sent
             // during the freeze.
             *clock = Stopwatch::start(Side::Target);
         }
+
         match request.message {
             Some(Message::Chunk(chunk)) if chunk.archive == PRE_RESTORE_ARCHIVE => {
                 inbox.pre_restore.chunk(chunk).await?
@@ -96,9 +99,11 @@ pub(crate) async fn receive_all(
                 inbox.is_precopy = true;
                 let position = inbox.drain().await?;
                 inbox.flush();
+
                 let pre_restore_failure = inbox.pre_restore.drain().await;
                 let stored = MigrateStored { round: round.number, position, pre_restore_failure };
                 respond(responses, migrate_response::Message::Stored(stored)).await;
+
                 between_rounds = true;
             }
             Some(Message::Freezing(_)) => {

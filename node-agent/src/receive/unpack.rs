@@ -90,6 +90,7 @@ pub(crate) fn unpack_round(
         .into_iter()
         .find(|member| member.secondary_name() == sidecar);
     let id = &id.context("received files for a container that the task doesn't have")?;
+
     if *archive == Archive::Metadata {
         let mut json = Vec::new();
         reader.take(METADATA_BYTES_MAX).read_to_end(&mut json)?;
@@ -97,6 +98,7 @@ pub(crate) fn unpack_round(
             .context("failed to parse the task metadata from the source")?;
         return Ok(UnpackedArchive::Metadata(metadata));
     }
+
     if *archive == Archive::Checksums {
         let is_wanted = incoming.verify.is_none_or(|verify| verify == Verification::Contents);
         anyhow::ensure!(is_wanted, "the source sent checksums that were not requested");
@@ -106,6 +108,7 @@ pub(crate) fn unpack_round(
             list.context("failed to parse the source's checksums")?,
         ));
     }
+
     if *archive == Archive::PageCache {
         let cache =
             serde_json::from_reader(std::io::BufReader::new(reader.take(PAGE_CACHE_BYTES_MAX)));
@@ -113,6 +116,7 @@ pub(crate) fn unpack_round(
             cache.context("failed to parse the source's list of cached files")?,
         ));
     }
+
     machine.failpoint_blocking("target-unpacking")?;
     let mut files = match files {
         Some(files) => files,
@@ -124,6 +128,7 @@ pub(crate) fn unpack_round(
             &empty_dir(machine, id, archive)?,
         )?),
     };
+
     let mut reader = machine.limits.reserve.guard(reader);
     files.apply(&mut reader, is_precopy)?;
     match archive {
@@ -154,6 +159,7 @@ pub(crate) fn unpack_round(
         | Archive::Blocks(_)
         | Archive::Sidecar(..) => {}
     }
+
     Ok(UnpackedArchive::Files(files))
 }
 
@@ -181,6 +187,7 @@ fn allowed(
         incoming.previous_first_id.map_or_else(|| machine.root_id(incoming.ip), Ok)?,
         IDS_PER_CONTAINER,
     );
+
     let (purpose, owners) = match archive {
         Archive::Files => {
             let map = machine.bundle(id)?.idmap.context("the container has no user namespace")?;
@@ -270,6 +277,7 @@ fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
     let meta = path.symlink_metadata().failed_to("stat", path)?;
     let user = moved(meta.uid());
     let group = moved(meta.gid());
+
     if user.is_some() || group.is_some() {
         lchown(path, user, group).failed_to("change the owner of", path)?;
         // chown clears the setuid and setgid bits.
@@ -277,6 +285,7 @@ fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
             set_permissions(path, meta.permissions())?;
         }
     }
+
     Ok(meta)
 }
 
@@ -296,6 +305,7 @@ fn empty_dir(machine: &Machine, id: &InstanceContainer, archive: &Archive) -> Re
         }
     };
     recreate_dir(&dir)?;
+
     Ok(dir)
 }
 

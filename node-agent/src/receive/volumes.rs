@@ -45,6 +45,7 @@ impl IncomingVolume {
         if !is_replica {
             replica.forget_snapshot()?;
         }
+
         if task.is_from_checkpoint() {
             // A checkpoint has all blocks.
             replica.start_resync(None, &mut io::sink())?;

@@ -23,6 +23,7 @@ pub(super) fn warm_up_after_commit(
     if cache.is_empty() || !may_warm_up(&migration.task) {
         return;
     }
+
     let target = target.clone();
     let id = migration.task.instance();
     let migration = migration.migration;

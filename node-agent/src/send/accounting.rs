@@ -71,6 +71,7 @@ impl PageAccounting {
             self.processes.remove(&process);
             invalidations.push(Invalidation::Forget(process));
         }
+
         for seen in scan {
             let entry = self.processes.entry(seen.process).or_default();
             entry.pid = seen.pid;
@@ -79,6 +80,7 @@ impl PageAccounting {
             entry.pending = entry.pending.union(seen.written).intersect(seen.present);
             invalidations.extend(entry.drop(seen.process, |there| there.subtract(seen.present)));
         }
+
         invalidations
     }
 
@@ -232,6 +234,7 @@ mod tests {
             let written = std::mem::take(&mut self.written);
             let nothing = Ranges::new();
             let fresh = std::mem::take(&mut self.fresh);
+
             let scan: Vec<_> = self
                 .task
                 .iter()
@@ -255,6 +258,7 @@ mod tests {
             let pending =
                 self.accounting.pending().into_iter().find(|(number, ..)| *number == process);
             let Some((_, _, tried)) = pending else { return };
+
             let memory =
                 self.task.get(&process).map(|(_, memory)| memory.clone()).unwrap_or_default();
             let full = |page: &u64| memory.get(page).is_some_and(|content| *content != 0);
@@ -262,6 +266,7 @@ mod tests {
             for page in &sent {
                 self.target.entry(process).or_default().insert(*page, memory[page]);
             }
+
             if let Some(word) =
                 self.accounting.record_sent(process, &tried, &pages(sent.into_iter()))
             {

@@ -64,6 +64,7 @@ impl<R: PageRoute> PageBatcher<R> {
             address = end;
             bytes = later;
         }
+
         Ok(())
     }
 

@@ -37,6 +37,7 @@ impl ExecDeadlines {
                 changed.await;
                 continue;
             };
+
             warn(deadline.saturating_duration_since(Instant::now()));
             if timeout_at(deadline, changed).await.is_err() {
                 return;

@@ -83,6 +83,7 @@ async fn report_slow_freeze(
         attempt.is_reported.store(true, Ordering::Relaxed);
         source.node.send_event(id, InstanceEvent::Froze).await;
     }
+
     attempt.cancel.cancelled().await;
     let started = Instant::now();
     // The removal fails while CRIU keeps adding images.
@@ -91,6 +92,7 @@ async fn report_slow_freeze(
         remove_dump(&source.machine, id).await;
         sleep(Duration::from_millis(1)).await;
     }
+
     loop {
         sleep(STUCK_DUMP_WARNING_INTERVAL).await;
         let waited = started.elapsed().as_secs();

@@ -106,11 +106,13 @@ pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()
     if let Some(cost) = cost {
         record_freeze_cost(source, id, cost);
     }
+
     source.machine.failpoint("source-committed").await?;
     if let Some(packets) = packets {
         // Forward the packets first, because clients are waiting.
         forward_packets(source, id, packets);
     }
+
     thaw_volumes(volumes).await;
     match dump {
         Some(dump) => dump.finish(PostDumpAction::Kill).await,
@@ -129,18 +131,22 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
     if let Some(packets) = packets {
         forward_packets(source, id, packets);
     }
+
     thaw_volumes(volumes).await;
     if let Some(cost) = cost {
         record_freeze_cost(source, id, cost);
     }
+
     if abandon_handover(source, id).await
         && let Err(error) = release_locks(source, id).await
     {
         tracing::error!(instance = %id, "failed to release the container's file locks: {error:#}");
     }
+
     if outgoing(source, id).is_none_or(|migration| !migration.params.is_postcopy()) {
         return;
     }
+
     let cut_off =
         async { anyhow::Ok(source.machine.network()?.delete_veth(&id.to_string()).await?) };
     if let Err(error) = cut_off.await {
@@ -221,6 +227,7 @@ fn forward_packets(source: &MigrationSource, id: &InstanceId, packets: IncomingB
                 None => network.release_to_tunnel(packets).await?,
             })
         };
+
         match sent.await {
             Ok(released) => {
                 tracing::debug!(

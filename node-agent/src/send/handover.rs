@@ -20,12 +20,14 @@ pub(super) fn offer(
     if !machine.config.hand_over_mounts {
         return Ok(None);
     }
+
     // The source's copy may become the replica, and so must be a file of its own.
     let has_replica =
         task.volumes.iter().any(|volume| assignment.volumes.contains_key(&volume.dir));
     if has_replica || task.template.replication().is_some() {
         return Ok(None);
     }
+
     // The restore would break a lease by opening its file.
     if locks(machine, id)?.iter().any(|held| held.lock.kind == LockKind::Lease) {
         return Ok(None);

@@ -113,9 +113,11 @@ impl MigrationHistory {
             .iter()
             .position(|(known, used, _)| known == task && *used == engine)
             .and_then(|at| factors.remove(at));
+
         if factors.len() == TASKS_MAX {
             factors.pop_front();
         }
+
         factors.push_back((
             task.clone(),
             engine,
@@ -197,9 +199,11 @@ mod tests {
         let predicted_ms = COUNTS.freeze_time().as_millis().try_into().unwrap();
         froze(&history, "slow-0", 900);
         froze(&history, "fast-0", 20);
+
         let is_refused =
             |name, limit_ms| history.check_freeze(&task(name), &COUNTS, limit_ms).is_some();
         assert!(!is_refused("slow-0", predicted_ms) && is_refused("slow-0", predicted_ms / 2));
+
         assert!(!is_refused("fast-0", predicted_ms / 2));
     }
 
@@ -211,6 +215,7 @@ mod tests {
             froze(&history, "web-0", 900);
             froze(&history, &format!("more-{slot}"), 500);
         }
+
         check(&history, "old-0", 500.0);
         check(&history, "web-0", 900.0);
         assert_eq!(history.0.lock().factors.len(), TASKS_MAX);

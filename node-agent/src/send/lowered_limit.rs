@@ -23,6 +23,7 @@ impl MigrationSource {
                 return Ok(Some(Blocker::LoweredLimit { used, limit }));
             }
         }
+
         Ok(None)
     }
 }

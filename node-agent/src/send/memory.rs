@@ -79,6 +79,7 @@ impl MemorySender {
                 written: &process.written,
                 carried: &process.mappings,
             }));
+
             for MemfdScan { number, origin, fresh, present, written } in &scan.memfds {
                 let process = process_number(*container, *number);
                 seen.push(ScannedProcess {
@@ -92,13 +93,16 @@ impl MemorySender {
                 new_memfds.extend(fresh.then(|| announce_memfd(process, origin)));
             }
         }
+
         for invalidation in self.accounting.record_scan(&seen) {
             self.send_invalidation(invalidation)?;
         }
+
         self.has_new_memfds |= !new_memfds.is_empty();
         for memfd in new_memfds {
             self.send_control(Message::Memfd(memfd))?;
         }
+
         Ok(self.accounting.pending_bytes())
     }
 
@@ -131,10 +135,12 @@ impl MemorySender {
                 let middle = longest.start + longest.bytes() / 2 / PAGE_BYTES * PAGE_BYTES;
                 pending.remove(Span::new(middle, middle + PAGE_BYTES));
             }
+
             for part in split_by_size(&pending, PART_BYTES_MAX) {
                 self.send_part(process, pid, &part, true)?;
             }
         }
+
         Ok(())
     }
 
@@ -148,6 +154,7 @@ impl MemorySender {
                 packing.add(batch)
             }),
         };
+
         let read = match read {
             Ok(read) => read,
             // The process has exited or closed the memfd, which the next scan will find.
@@ -162,14 +169,17 @@ impl MemorySender {
                 return Err(anyhow!("failed to read process memory: {error}"));
             }
         };
+
         packing.send()?;
         tracker.record_zero(pid, &read.zero);
         let lost = read.unread.bytes();
         ensure!(!frozen || lost == 0, "failed to read {lost} bytes of memory of process {process}");
+
         let tried = read.delivered.union(&read.zero);
         if let Some(invalidation) = self.accounting.record_sent(process, &tried, &read.delivered) {
             self.send_invalidation(invalidation)?;
         }
+
         Ok(())
     }
 
@@ -212,14 +222,17 @@ impl MemorySender {
         for (tracker, scan) in self.trackers.values_mut().zip(&mut last) {
             tracker.compare(scan).context("failed to scan for dirty pages")?;
         }
+
         let left = self.record_scans(&last)?;
         match postcopy_threshold_bytes {
             Some(most) if left > most => self.defer_to_postcopy()?,
             Some(_) | None => self.send_frozen()?,
         }
+
         for (process, ranges) in self.accounting.carried() {
             self.send_control(Message::Carried(MigrateCarried { process, runs: runs(ranges) }))?;
         }
+
         Ok(())
     }
 
@@ -232,6 +245,7 @@ impl MemorySender {
                 if memfd_number(process).is_some() { pending } else { pending.intersect(&files) };
             self.send_part(process, pid, &part, true)?;
         }
+
         for (process, pages) in self.accounting.defer_pending() {
             for ranges in split_by_size(&pages, PART_BYTES_MAX) {
                 self.send_control(Message::Missing(MigrateMissing {
@@ -240,6 +254,7 @@ impl MemorySender {
                 }))?;
             }
         }
+
         Ok(())
     }
 
@@ -299,8 +314,10 @@ mod tests {
         let pieces = split_by_runs(&torn, RUNS_MAX);
         assert_eq!(pieces.iter().map(Ranges::pages).sum::<u64>(), 300_000);
         assert_eq!(pieces.iter().fold(Ranges::new(), |whole, piece| whole.union(piece)), torn);
+
         // Two lengths and tags, a 6-byte address and a 5-byte count.
         const RUN_BYTES: usize = 16;
+
         assert!(pieces.iter().all(|piece| runs(piece).len() * RUN_BYTES <= 1 << 20));
     }
 

@@ -130,6 +130,7 @@ async fn try_send(
         .map_err(failed_while_running)?;
     let stream = MigrationStream::open(source, migration, (id, &candidate), cancel).await;
     let stream = stream.map_err(failed_while_running)?;
+
     let request = TransferRequest {
         params: migration.params,
         ip: migration.task.ip,
@@ -139,12 +140,14 @@ async fn try_send(
     };
     let sending = OutgoingTransfer { source, id, request, cancel, candidate, stream };
     let mut sent = sending.run().await;
+
     if let Err(TransferFailure { cause, .. }) = &mut sent
         && !cancel.is_cancelled()
         && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
     {
         *cause = anyhow!("{}: {reason}", migration.peer);
     }
+
     sent
 }
 
@@ -165,6 +168,7 @@ pub(super) async fn preflight(
     let history = migration.map(|_| source.history.clone());
     let assignment = source.node.assignment();
     let lowered_limit = if migration.is_some() { source.check_lowered_limits(id)? } else { None };
+
     let check = move |machine: &Machine, id: &InstanceId| {
         let mut candidate = DumpCandidate::inspect(machine, id)?;
         candidate.configure(params);
@@ -175,11 +179,13 @@ pub(super) async fn preflight(
         } else {
             candidate = candidate.for_migration(machine, &assignment)?;
         }
+
         // Clear leftovers of an earlier dump before the free space is measured.
         candidate.clear_dumps()?;
         let mut blockers = candidate.blockers(machine, params)?;
         blockers.extend(lowered_limit);
         blockers.retain(|blocker| !waits || blocker.timeout().is_none());
+
         let counts = &candidate.report.counts;
         let limit_ms = params.predicted_freeze_limit_ms();
         blockers
@@ -187,11 +193,13 @@ pub(super) async fn preflight(
         blockers.retain(|blocker| blocks(blocker, params.engine));
         ensure_no_blockers(&blockers)?;
         lift_throttle(machine, id)?;
+
         // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
         // canceled.
         lift_io_limits(machine, id);
         Ok(candidate)
     };
+
     source.machine.blocking_for(id, check).await
 }
 
@@ -396,18 +404,22 @@ impl OutgoingTransfer<'_> {
             precopy;
         stats.rounds = rounds;
         stats.throttle_percent = throttle_percent;
+
         if let Err(error) = result {
             // Dropping the senders releases the task's page tracking, which can take long.
             tokio::task::spawn_blocking(move || drop((engine, trees))).await?;
             return Err(error);
         }
+
         if !stats.rounds.is_empty() {
             self.source.history.record_bandwidth(&self.request.to, converge.bandwidth());
         }
+
         let is_postcopy = self.request.migration.is_some() && self.request.params.is_postcopy();
         if is_postcopy && let Engine::Criu(criu) = &mut engine {
             criu.postcopy_threshold_bytes = Some(converge.budget_bytes(fixed_freeze_cost));
         }
+
         Ok((RemainingState { engine, trees }, blockers))
     }
 
@@ -424,6 +436,7 @@ impl OutgoingTransfer<'_> {
         let is_limited = config.bandwidth.is_some()
             || self.request.params.bandwidth_bytes_per_s.is_some()
             || self.request.migration.is_none();
+
         ConnectionScaler::new(
             self.source.machine.about.capabilities.cpus,
             config.connections,
@@ -444,6 +457,7 @@ impl OutgoingTransfer<'_> {
         let mut tries = 0;
         let mut unsupported = 0;
         let is_reported = Arc::new(AtomicBool::new(false));
+
         loop {
             let settle = if tries == 0 { Duration::ZERO } else { CONNECTION_SETTLE_TIME };
             let attempt = FreezeAttempt {
@@ -554,6 +568,7 @@ impl OutgoingTransfer<'_> {
             self.source.machine.failpoint("source-sent").await?;
             anyhow::Ok(stats)
         };
+
         tokio::select! {
             // The stream is dropped with this transfer, which also ends the target's side.
             sent = sending => sent.context("failed to send the final state"),

@@ -54,6 +54,7 @@ pub(crate) async fn serve_pages(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must identify the migration"));
     };
+
     let malformed = |_| Status::invalid_argument("invalid migration ID");
     let migration = start.migration.parse().map_err(malformed)?;
     let assigned = assigned(&source, migration).map_err(PostcopyError::status)?;
@@ -62,6 +63,7 @@ pub(crate) async fn serve_pages(
             "{target} is not the target of {migration}"
         )));
     }
+
     let reached = source.machine.failpoint("source-serving-pages").await;
     reached.map_err(|error| PostcopyError::Transient(error).status())?;
     let limit = assigned.params.bandwidth_bytes_per_s;
@@ -76,6 +78,7 @@ pub(crate) async fn serve_pages(
         PageServer { source, migration, processes: Arc::new(processes), pacer, compression };
     let (responses, receiver) = mpsc::channel(2);
     tokio::spawn(server.serve(requests, responses));
+
     Ok(receiver.into())
 }
 
@@ -135,6 +138,7 @@ fn frozen_in(
     if !freezer.is_frozen()? {
         return Err(anyhow!("{id} is not frozen").into());
     }
+
     Ok(processes)
 }
 
@@ -163,6 +167,7 @@ impl PageServer {
                 "page request exceeds {REQUEST_BYTES_MAX} bytes"
             )));
         }
+
         // Once the migration leaves the assignment, the processes may be killed at any time.
         assigned(&self.source, self.migration).map_err(PostcopyError::status)?;
         let processes = self.processes.clone();
@@ -175,6 +180,7 @@ impl PageServer {
             let bytes = messages.iter().map(|message| message.data.len() as u64).sum();
             tokio::time::sleep(pacer.take(bytes)).await;
         }
+
         Ok(PagesResponse { pages: messages })
     }
 }
@@ -189,6 +195,7 @@ fn read(
     let pid = pid
         .ok_or_else(|| PostcopyError::Lost(format!("the frozen task has no process {process}")))?;
     let mut found = Vec::new();
+
     // File-backed pages are never requested: they were sent before the task resumed.
     let files = Ranges::new();
     let read =
@@ -198,12 +205,14 @@ fn read(
             found.push(Pages { process, ranges: Ranges::from_iter([span]), data });
             Ok(())
         });
+
     let read = match read {
         Err(error) if error.process_exited() => {
             return Err(PostcopyError::Lost(format!("{:#}", anyhow!(error))));
         }
         read => read?,
     };
+
     match read.unread.bytes() {
         0 => Ok(found),
         lost => Err(PostcopyError::Lost(format!(
@@ -233,6 +242,7 @@ mod tests {
         let wanted = Ranges::from_iter([Span { start, end: start + 4096 }]);
         let mut child = std::process::Command::new("true").spawn().unwrap();
         child.wait().unwrap();
+
         let me = std::process::id().cast_signed();
         let ended = child.id().cast_signed();
         let processes = BTreeMap::from([(1, me), (2, ended)]);
@@ -243,6 +253,7 @@ mod tests {
             read(&processes, 1, &Ranges::from_iter([Span { start: 0, end: 4096 }])),
             Code::DataLoss,
         );
+
         let cause = io::Error::from_raw_os_error(libc::EMFILE);
         check(
             Err(PageReadError::<Infallible>::Process { pid: me, cause }.into()),

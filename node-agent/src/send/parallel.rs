@@ -49,6 +49,7 @@ impl StreamScaler<'_> {
                 }
             }
         }
+
         true
     }
 }

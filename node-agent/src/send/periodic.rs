@@ -97,6 +97,7 @@ impl Schedule {
         };
         self.due = now + interval;
         self.interval = interval;
+
         result
     }
 
@@ -261,6 +262,7 @@ mod tests {
         };
         let results = [false, false, true, false, true, true, true, true, false, false, false]
             .map(&mut check);
+
         let yes = Some(true);
         let no = Some(false);
         assert_eq!(

@@ -61,6 +61,7 @@ pub(super) fn open_source(machine: &Machine, candidate: &DumpCandidate) -> Resul
             },
         );
     }
+
     Ok(Source::new(specs)?)
 }
 

@@ -100,6 +100,7 @@ impl Precopy {
         if let Some(reporter) = &self.reporter {
             reporter.report_start(self.round_number());
         }
+
         self.trees.volumes.resync(&self.stream)?;
         self.send_logs()?;
         let mut state = RoundState {
@@ -108,6 +109,7 @@ impl Precopy {
             measured: RoundMeasurement::default(),
             converged: false,
         };
+
         loop {
             let decision = self.scan_and_decide(&mut state)?;
             match decision.action {
@@ -161,16 +163,19 @@ impl Precopy {
             if !state.converged || is_urgent(&self.source, self.migration_id()) {
                 break;
             }
+
             let (memory_bytes, files) = self.pending()?;
             let is_unchanged = memory_bytes == 0 && files.read_bytes == 0 && files.send_bytes == 0;
             if is_unchanged && state.began.elapsed() < BRIEF_PRECOPY {
                 break;
             }
+
             self.round(state, Duration::ZERO)?;
             if !self.engine.is_pre_restore() {
                 return Ok(false);
             }
         }
+
         Ok(true)
     }
 
@@ -214,9 +219,11 @@ impl Precopy {
             fixed: self.fixed_freeze_cost().max(self.engine.shared_memory_cost()),
             ..state.measured
         };
+
         if let Some(round) = self.rounds.last_mut() {
             round.dirty_bytes = pending_bytes;
         }
+
         let decision =
             self.converge.next(&measured, freeze_instruction(&self.source, self.migration_id()));
         state.measured = measured;
@@ -225,6 +232,7 @@ impl Precopy {
         if let Some(reporter) = &self.reporter {
             reporter.report_decision(&decision, self.round_number(), pending_bytes);
         }
+
         // Convergence needs no separate report if the task is frozen immediately.
         let waits =
             matches!(decision.action, PrecopyAction::Send { .. } | PrecopyAction::Idle { .. });
@@ -234,6 +242,7 @@ impl Precopy {
             Handle::current()
                 .block_on(self.source.node.send_event(&self.id, InstanceEvent::Converged));
         }
+
         Ok(decision)
     }
 
@@ -255,10 +264,12 @@ impl Precopy {
         let started = Instant::now();
         let number = self.round_number();
         state.measured.cleaned_bytes = 0;
+
         if self.engine.take_new_memfds() {
             self.stream.outbox.put(OutboxItem::round(number))?;
             self.wait_stored(number, None)?;
         }
+
         let link = self.stream.outbox.sent().total();
         let content = self.stream.outbox.content();
         let until = state.began + self.converge.timeout();
@@ -279,6 +290,7 @@ impl Precopy {
             connections: RefCell::new(&mut self.connections),
             since: Cell::new((Instant::now(), self.stream.outbox.sent().memory)),
         });
+
         // A pre-restore's pages must stay in order with its updates.
         let is_ordered = self.engine.is_pre_restore();
         let scale_and_continue = || {
@@ -292,12 +304,14 @@ impl Precopy {
             }
             sent => sent?,
         }
+
         self.trees.send_while(&should_continue)?;
         if number == 1
             && self.migration.as_ref().is_some_and(|migration| may_warm_up(&migration.task))
         {
             self.trees.send_page_cache(&should_continue)?;
         }
+
         // Wait until the target has stored the pages that were sent on the parallel streams.
         self.stream.outbox.block_on(self.stream.flush(number))??;
         let late_at = Some(until).filter(|_| self.converge.cancels_on_timeout());
@@ -307,10 +321,12 @@ impl Precopy {
         if !should_continue() {
             self.stream.outbox.lift_limit();
         }
+
         self.stream.outbox.put(OutboxItem::round(number))?;
         if !self.wait_stored(number, late_at)? {
             return self.on_timeout(state);
         }
+
         let took = started.elapsed();
         state.measured.sent_bytes = self.stream.outbox.content() - content;
         state.measured.link_bytes = self.stream.outbox.sent().total() - link;
@@ -318,6 +334,7 @@ impl Precopy {
         if self.engine.is_pre_restore() && should_continue() {
             state.measured.cleaned_bytes = state.measured.memory_bytes;
         }
+
         let sent_bytes = state.measured.link_bytes;
         self.rounds.push(PreCopyRound {
             number,
@@ -325,6 +342,7 @@ impl Precopy {
             dirty_bytes: 0,
             took_us: micros(took),
         });
+
         self.sleep(pause.saturating_sub(took))
     }
 
@@ -374,6 +392,7 @@ impl Precopy {
             }
         })??;
         let Some(stored) = stored else { return Ok(false) };
+
         ensure!(
             stored.round == number,
             "the target acknowledged round {}, expected {number}",
@@ -382,6 +401,7 @@ impl Precopy {
         if let Some(failure) = stored.pre_restore_failure {
             self.fall_back(&anyhow!(failure))?;
         }
+
         Ok(true)
     }
 

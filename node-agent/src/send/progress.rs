@@ -47,6 +47,7 @@ impl ProgressReporter {
             throttle_percent: (1000 - estimate.throttle_permille.min(1000)) / 10,
             ..TransferStatus::default()
         };
+
         self.transfers.publish(self.migration, LiveProgress::sending(decided, &self.outbox));
     }
 }

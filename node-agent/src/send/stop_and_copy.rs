@@ -46,12 +46,14 @@ pub(super) async fn send_final_state(
     if are_flows_stale(&dumped) {
         dumped.flows = external_flows(source, candidate);
     }
+
     let totals = final_totals(&source.machine, candidate);
     let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
         (&mut dumped.trees).await.context("worker thread panicked")??;
     let memory_bytes = (&mut dumped.processes.memory).await.context("worker thread panicked")?;
     let memory_bytes = memory_bytes.context("failed to send the remaining memory")?;
     source.frozen.record_wait(id, started.elapsed());
+
     let flows = (&mut dumped.flows).await.context("worker thread panicked")??;
     let totals = totals.await.context("worker thread panicked")?;
     let secondary_containers = sidecar_metadata(&source.machine, id)?;
@@ -59,6 +61,7 @@ pub(super) async fn send_final_state(
     let frozen_us = stream.target_time(dumped.frozen_us);
     let metadata = TaskMetadata { frozen_us, health, flows, secondary_containers, totals };
     let dumps = dump_archives(candidate, dumped.processes.engine);
+
     let outbox = stream.outbox.clone();
     let with_checksums = candidate.spec.checksums;
     let send_rest = move |machine: &Machine| {
@@ -66,16 +69,19 @@ pub(super) async fn send_final_state(
         serde_json::to_writer(&mut writer, &metadata)?;
         writer.finish()?;
         machine.failpoint_blocking("source-sending")?;
+
         let mut is_renamed = false;
         for (archive, dump) in dumps {
             trees::send(&outbox, &archive, &mut Tree::open(&dump)?, &[])?;
             is_renamed |= has_link_remaps(&dump)?;
         }
+
         if is_renamed {
             // CRIU created links to open but deleted files, so the file trees have changed.
             drop(volumes.take());
             trees.send_frozen()?;
         }
+
         let frozen = match volumes {
             Some(frozen) => frozen,
             None => trees.finish_volumes()?,
@@ -83,19 +89,23 @@ pub(super) async fn send_final_state(
         if with_checksums {
             trees.send_checksums(&frozen)?;
         }
+
         outbox.put(OutboxItem::End)?;
         Ok((frozen, trees.into_volumes()))
     };
+
     if stream.takes_mounts {
         // A cancellation must not let the task be thawed halfway through this.
         tokio::task::block_in_place(|| super::handover::begin(&source.machine, id))?;
     }
+
     let (frozen, mut volumes) = source.machine.blocking(send_rest).await?;
     // Keep the volumes frozen until the migration commits or aborts. If it already has, they are
     // thawed here.
     source.frozen.edit(id, |container| container.volumes = frozen);
     stream.received().await?;
     volumes.confirm();
+
     let mut steps = dump_steps(&dumped);
     steps.push(step(Side::Source, "files", files_us, files));
     steps.push(step(Side::Source, "transfer", began_us, started.elapsed()));

@@ -133,6 +133,7 @@ impl MigrationStream {
         let (outbox, messages) =
             Outbox::new(first, Pacer::for_node(None), AdaptiveCompression::disabled(), cancel);
         let (answer, answers) = mpsc::channel(4);
+
         // The first message is only a placeholder for a migration's start message.
         let messages = Box::pin(messages.skip(1));
         let answers = Box::pin(ReceiverStream::new(answers));
@@ -175,6 +176,7 @@ impl MigrationStream {
             .lock()
             .await
             .push(MemoryStream { items, responses: answers.into_inner() });
+
         Ok(())
     }
 
@@ -187,6 +189,7 @@ impl MigrationStream {
             let sent = stream.items.send(OutboxItem::round(number)).await;
             sent.ok().context("the target closed a memory stream")?;
         }
+
         for stream in streams.iter_mut() {
             let answer = stream.responses.message().await.map_err(|status| {
                 anyhow!("memory stream failed on the target: {}", agent_error_message(&status))
@@ -196,6 +199,7 @@ impl MigrationStream {
                 matches!(&answer, Some(ResponseMessage::Stored(stored)) if stored.round == number);
             ensure!(stored, "unexpected response from the target on a memory stream: {answer:?}");
         }
+
         self.outbox.begin_round();
         Ok(())
     }
@@ -266,6 +270,7 @@ impl MigrationStream {
                 }
             }
         };
+
         // A timeout is ignored, since the target may be gone.
         let target_reason = timeout(FAILURE_TIMEOUT, target_reason)
             .await

@@ -80,6 +80,7 @@ impl DumpCandidate {
         if members.len() == 1 {
             return Ok(main);
         }
+
         let own = std::mem::take(&mut main.report);
         main.report.add(&main.member.name, own);
         for member in &members[1..] {
@@ -93,6 +94,7 @@ impl DumpCandidate {
             main.report.add(&member.name, other.report.clone());
             main.sidecars.push(other);
         }
+
         let open_twice = main.shared_file_blocker()?;
         main.report.blockers.extend(open_twice);
         Ok(main)
@@ -226,6 +228,7 @@ impl DumpCandidate {
         let Adopted::Live(container, state) = machine.adopt(id)? else {
             return Err(anyhow!("the container is not running"));
         };
+
         let init = state.init.context("the container has no init process")?.pid;
         let (logs, log_level) = criu_logs(machine, id)?;
         let spec = DumpSpec {
@@ -242,6 +245,7 @@ impl DumpCandidate {
             max_downtime: None,
         };
         let mut report = check(init, &spec.freezer, &spec.mounts)?;
+
         let watches = dangling_watches(machine, id, &spec)
             .context("failed to inspect the inotify watches")?;
         report.blockers.extend(watches);
@@ -270,16 +274,19 @@ impl DumpCandidate {
         let criu = &machine.about.capabilities.criu;
         let needs = TargetRequirements::of(&self.report, &self.spec.mounts, disk_bytes, criu);
         let memory_bytes = needs.memory_bytes.saturating_add(self.files.tmpfs_bytes);
+
         let needs = TargetRequirements {
             memory_bytes,
             checkpoint_bytes: checkpoint_bytes(&self.report, params.dirty_tracking),
             first_id: machine.config.first_id,
             ..needs
         };
+
         let identity = FileIdentity {
             allows_renumbering: params.allow_file_renumbering,
             ..self.files.identity.clone()
         };
+
         let volume_bytes = volumes(machine, id)?
             .values()
             .filter_map(|local| {
@@ -433,6 +440,7 @@ mod tests {
             ghost_bytes: 300,
             ..PreflightReport::default()
         };
+
         assert_eq!(
             checkpoint_bytes(&report, DirtyTracking::WriteProtect),
             300 + 2 * PER_PROCESS_IMAGE_BYTES

@@ -42,12 +42,14 @@ pub(crate) async fn try_thaw(source: &MigrationSource, id: &InstanceId) -> Resul
     let task = source.node.task(id)?;
     let FrozenContainer { packets, dump, volumes, .. } = source.frozen.take(id).unwrap_or_default();
     frozen::thaw_volumes(volumes).await;
+
     if let Some(dump) = dump {
         if dump.processes.criu.is_none() {
             source.aborted_pre_restores.put(id, ());
         }
         dump.finish(PostDumpAction::Keep).await?;
     }
+
     thaw_detached(source, id, task.ip, packets).await
 }
 
@@ -65,12 +67,14 @@ pub(crate) async fn thaw_detached(
     source.machine.blocking_for(id, repair).await?;
     network.unblock_ingress(&name, ip).await?;
     source.machine.blocking_for(id, resume).await?;
+
     // The container is running now, so later failures are only logged.
     if let Some(packets) = packets
         && let Err(error) = network.release_to_instance(packets, &name).await
     {
         tracing::warn!(instance = %id, "failed to deliver buffered packets: {error}");
     }
+
     remove_dump(&source.machine, id).await;
     Ok(())
 }

@@ -49,6 +49,7 @@ pub(crate) async fn take_checkpoint(
             Err(failed_while_running(anyhow!("failed to name the checkpoint file: {error}")))
         }
     };
+
     match taken {
         Ok(event) => event,
         Err(TransferFailure { cause, frozen, .. }) => {
@@ -58,9 +59,11 @@ pub(crate) async fn take_checkpoint(
                 frozen,
                 "failed to take checkpoint: {cause:#}"
             );
+
             if !frozen {
                 unthrottle(source, id).await;
             }
+
             InstanceEvent::CaptureFailed { message: format!("{cause:#}"), frozen }
         }
     }
@@ -83,6 +86,7 @@ impl CheckpointJob<'_> {
                 "this node is not assigned to take the checkpoint"
             )));
         };
+
         let CheckpointJob { source, id, cancel, .. } = *self;
         // A checkpoint holds CRIU's images, whatever engine the workload migrates with.
         let params = MigrationParams { engine: MigrationEngine::Criu, ..params };
@@ -92,6 +96,7 @@ impl CheckpointJob<'_> {
             self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
         let writing = tokio::task::spawn_blocking(move || write(writer, messages, &responses));
+
         let request = TransferRequest {
             params,
             ip: self.assigned.subject.ip,
@@ -101,17 +106,20 @@ impl CheckpointJob<'_> {
         };
         let sending = OutgoingTransfer { source, id, request, cancel, candidate, stream };
         let mut sent = sending.run().await;
+
         if let Err(TransferFailure { cause, .. }) = &mut sent
             && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
         {
             *cause = anyhow!("{reason}");
         }
+
         let stats = sent?;
         if leave_running {
             thaw::try_thaw(self.source, self.id)
                 .await
                 .map_err(|cause| TransferFailure::new(cause, true))?;
         }
+
         let freeze_us =
             frozen_us(&stats).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
         let finished = async {
@@ -144,10 +152,12 @@ impl CheckpointJob<'_> {
                 .with_context(|| format!("failed to load base checkpoint {base}"))?,
             None => Vec::new(),
         };
+
         let base_digest = self.assigned.subject.base.as_ref();
         let base_digest = base_digest.and_then(|base| self.source.checkpoints.digest(base));
         let demand = candidate.requirements(&self.source.machine, self.id, params)?;
         demand.identity.admit_copy()?;
+
         let header = CheckpointHeader {
             name: self.assigned.checkpoint.clone(),
             subject: self.assigned.subject.clone(),
@@ -172,6 +182,7 @@ impl CheckpointJob<'_> {
         let path = path.to_owned();
         let name = self.assigned.checkpoint.clone();
         self.source.machine.failpoint("checkpoint-written").await?;
+
         let finish = move |store: &CheckpointStore| {
             writer.finish(&CheckpointTrailer { at_ms, stats })?;
             let file = describe(&path, at_ms)?;
@@ -180,6 +191,7 @@ impl CheckpointJob<'_> {
         };
         let file = self.source.checkpoints.blocking(finish).await?;
         refresh(&self.source.checkpoints).await;
+
         Ok((file, stats))
     }
 }
@@ -228,6 +240,7 @@ fn write_all(
         if let Some(Message::Failure(failure)) = message {
             bail!(failure);
         }
+
         writer.put(request)?;
         match message {
             Some(Message::Round(round)) => {

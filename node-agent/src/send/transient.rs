@@ -92,6 +92,7 @@ impl TransientBlockers {
             self.found.retain(|blocker| blocks(blocker, engine));
             self.checked_at = Some(Instant::now());
         }
+
         let since = |one: &Blocker| {
             self.blocked_since.get(&one.timeout()).copied().unwrap_or_else(Instant::now)
         };
@@ -100,6 +101,7 @@ impl TransientBlockers {
         if self.found.is_empty() {
             return Ok(false);
         }
+
         let is_overdue = is_urgent
             && self.urgent_at.get_or_insert_with(Instant::now).elapsed() >= URGENT_TIMEOUT;
         let has_expired = |blocker: &&Blocker| {
@@ -110,13 +112,16 @@ impl TransientBlockers {
         let expired: Vec<_> = self.found.iter().filter(has_expired).cloned().collect();
         ensure_no_blockers(&expired)
             .with_context(|| format!("gave up after waiting {} s", waited.as_secs()))?;
+
         if self.found.iter().any(Blocker::is_exec) {
             execs.end_after(if is_urgent { Duration::ZERO } else { EXEC_GRACE });
         }
+
         if waited >= RECHECK_INTERVAL && !std::mem::replace(&mut self.is_announced, true) {
             let message = format!("the freeze is postponed: {}", summarize(&self.found));
             self.node.warn(Some(&self.candidate.member.instance.task), "MigrationWaiting", message);
         }
+
         Ok(true)
     }
 

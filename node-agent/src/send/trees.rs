@@ -85,12 +85,15 @@ impl FileSender {
                 .send_bytes
                 .saturating_add(pending.new_inodes.saturating_mul(TMPFS_INODE_COST_BYTES));
             read.bytes = read.bytes.saturating_add(tree.read_stats().bytes);
+
             read.took += tree.read_stats().took;
         }
+
         files.send_bytes = files.send_bytes.saturating_add(self.volumes.pending()?);
         let before = std::mem::replace(&mut self.read, read);
         files.last_read_bytes = read.bytes.saturating_sub(before.bytes);
         files.last_read_time = read.took.saturating_sub(before.took);
+
         Ok(FileMeasurement { scan_time: started.elapsed(), ..files })
     }
 
@@ -221,6 +224,7 @@ impl FileSender {
                 .with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
             list.insert(archive.to_string(), sums);
         }
+
         let mut writer = self.outbox.archive(Archive::Checksums.to_string());
         serde_json::to_writer(&mut writer, &list)?;
         writer.finish()

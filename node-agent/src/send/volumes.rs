@@ -75,6 +75,7 @@ impl VolumeSender {
                 }
                 _ => local.track(node).map(unshared),
             };
+
             all.push(Volume {
                 source: source
                     .with_context(|| format!("failed to track writes to volume {name}"))?,
@@ -84,6 +85,7 @@ impl VolumeSender {
                 mount_point: local.mount_point(),
             });
         }
+
         Ok(VolumeSender(all))
     }
 
@@ -106,6 +108,7 @@ impl VolumeSender {
                 Ok(chunk)
             }))?;
         }
+
         Ok(())
     }
 
@@ -250,9 +253,11 @@ impl Volume {
                     return sums.with_context(|| format!("failed to compute checksums of {label}"));
                 }
             }
+
             if started.elapsed() > DISCARD_TIMEOUT {
                 bail!("{label} is still changing {DISCARD_TIMEOUT:?} after it was frozen");
             }
+
             std::thread::sleep(DISCARD_POLL_INTERVAL);
             self.send_rest(outbox, frozen)?;
         }

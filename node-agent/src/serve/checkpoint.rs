@@ -38,9 +38,11 @@ pub(super) fn fetch(
             "node {node} is not allowed to read checkpoint {name}"
         )));
     }
+
     if checkpoints.digest(&name).as_ref() != Some(&request.digest) {
         return Err(Status::not_found(format!("checkpoint {name} not found on this node")));
     }
+
     let path = checkpoints.store.path(&name);
     Ok(stream_from_thread(rpc::internal, move |to| copy(&path, to)))
 }
@@ -65,11 +67,13 @@ fn flatten(files: &[std::path::PathBuf], to: &Path, client: &ResponseSender<Chun
     let mut chain = CheckpointChain::open(files)?;
     let mut header = CheckpointHeader { base_digest: None, ..chain.header().clone() };
     header.subject.base = None;
+
     let mut writer = CheckpointWriter::create(to, &header, None)?;
     chain.replay(&mut |message| {
         ensure!(!client.is_closed(), "the export was canceled");
         writer.put(message)
     })?;
+
     writer.finish(chain.trailer())
 }
 
@@ -88,12 +92,14 @@ pub(super) async fn import(
     else {
         return Err(Status::invalid_argument("the first message must specify the checkpoint name"));
     };
+
     let name: CheckpointName = start.name.parse().map_err(rpc::invalid_argument)?;
     if checkpoints.digest(&name).is_some() {
         return Err(Status::already_exists(format!(
             "checkpoint {name} already exists on this node"
         )));
     }
+
     let temp_file = checkpoints.store.temp_file()?;
     let mut file = create(&temp_file).map_err(rpc::internal)?;
     let mut bytes = 0;
@@ -103,12 +109,14 @@ pub(super) async fn import(
                 "unexpected message: expected a chunk of the checkpoint file",
             ));
         };
+
         bytes += chunk.len() as u64;
         if bytes > IMPORT_BYTES_MAX {
             return Err(Status::invalid_argument(format!(
                 "checkpoint file exceeds the limit of {IMPORT_BYTES_MAX} bytes"
             )));
         }
+
         let written = tokio::task::block_in_place(|| {
             checkpoints.machine.limits.reserve.check().and_then(|()| file.write_all(&chunk))
         });
@@ -116,6 +124,7 @@ pub(super) async fn import(
             Status::internal(format!("failed to write the checkpoint file: {error}"))
         })?;
     }
+
     let here = checkpoints.clone();
     let adopted = checkpoints.blocking(move |_| {
         file.sync_all().context("failed to sync the checkpoint file")?;
@@ -123,6 +132,7 @@ pub(super) async fn import(
     });
     let response = adopted.await.map_err(rpc::invalid_argument)?;
     refresh(checkpoints).await;
+
     Ok(response)
 }
 
@@ -139,9 +149,11 @@ fn adopt(
         "the checkpoint is incremental and its base is missing"
     );
     chain.replay(&mut |_| Ok(()))?;
+
     let header = chain.header().clone();
     let trailer = *chain.trailer();
     let file = describe(path, trailer.at_ms)?;
+
     // Protect the checkpoint before adding it to the store, or it would be garbage-collected as
     // unassigned.
     checkpoints.expected.insert(name.clone());

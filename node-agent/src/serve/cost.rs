@@ -48,6 +48,7 @@ pub(super) fn estimate(
     let bandwidth = limits.fold(free, u64::min).max(1);
     let memory = report.resident_bytes;
     let shared = report.shared_bytes.min(memory);
+
     // The bytes sent before the freeze, sent during the freeze, and checked for changes during the
     // freeze.
     let (running, frozen, compared) = match (params.mode.has_precopy(), params.dirty_tracking) {
@@ -57,10 +58,12 @@ pub(super) fn estimate(
         (true, DirtyTracking::None) => (files_bytes, memory, 0),
         (false, _) => (0, memory.saturating_add(files_bytes), 0),
     };
+
     let time_us = |bytes, rate| micros(time(bytes, rate));
     let freeze_us = micros(known.fixed)
         .saturating_add(time_us(frozen, free))
         .saturating_add(time_us(compared, SHARED_MEMORY_BYTES_PER_S));
+
     MigrationEstimate {
         memory_bytes: report.resident_bytes,
         files_bytes,
@@ -98,6 +101,7 @@ mod tests {
             bits32: None,
             ..PreflightReport::default()
         };
+
         let params = MigrationParams {
             mode,
             dirty_tracking,
@@ -111,6 +115,7 @@ mod tests {
             engine: MigrationEngine::Criu,
             verify: dray_model::spec::Verification::State,
         };
+
         let known = PastCosts { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40) };
         let way =
             EstimateInputs { params, engine: params.engine, known, node_limit: Some(25 * MB) };

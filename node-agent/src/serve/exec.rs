@@ -43,6 +43,7 @@ pub(super) async fn exec(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must specify the command"));
     };
+
     let chosen = SelectedContainer::find(&agent, &start.task, &start.container)?;
     if chosen.task.paused {
         return Err(chosen.precondition_error("is paused; run `clusterctl unpause` first"));
@@ -50,6 +51,7 @@ pub(super) async fn exec(
     if agent.source.execs.has_expired(&chosen.task.instance()) {
         return Err(chosen.precondition_error("is about to migrate; try again in a moment"));
     }
+
     let container = chosen.running(&agent).await?;
     let order = runtime_request(&start);
     let deadlines = agent.source.execs.clone();
@@ -57,15 +59,18 @@ pub(super) async fn exec(
     let begun = spawn_limited(move || container.exec(&agent.machine.runtime, &order)).await;
     let mut exec = begun.map_err(rpc::internal)?.map_err(refused)?;
     let stdio = exec.take_stdio().ok_or_else(|| Status::internal("exec session has no stdio"))?;
+
     let (responses, receiver) = mpsc::channel(16);
     let ends = CommandIo::of(stdio, start.stdin)?;
     let control = async_fd(exec.as_fd().try_clone_to_owned()?)?;
     let input = tokio::spawn(feed(requests, ends.input, ends.terminal));
+
     tokio::spawn(async move {
         let evicted = deadlines.expired(&id, |left| warn_of_migration(&responses, start.tty, left));
         forward_until_exit(exec, (&control, &ends.outputs), &responses, evicted).await;
         input.abort();
     });
+
     Ok(receiver.into())
 }
 
@@ -151,12 +156,14 @@ async fn forward_until_exit(
             std::future::pending().await
         }
     };
+
     let has_ended = tokio::select! {
         // Cancel-safe: output is dropped only if the client has disconnected, or gets an error.
         _ = async { tokio::join!(pumps, control.readable()) } => true,
         () = responses.closed() => false,
         () = evicted => false,
     };
+
     // Dropping `exec` kills the command if it is still running, and waits for its helper process.
     let Ok(ended) = spawn_limited(move || has_ended.then(|| exec.wait())).await else { return };
     let last = match ended {
@@ -181,6 +188,7 @@ async fn pump(
         let _ended = control.readable().await;
         tokio::time::sleep(OUTPUT_GRACE).await;
     });
+
     loop {
         tokio::select! {
             // Cancel-safe: a cancelled read consumes no data.
@@ -188,6 +196,7 @@ async fn pump(
             () = &mut over => break,
         }
     }
+
     // With a slow client, the pipe may still hold the command's output. Anything beyond the pipe's
     // capacity is from other processes.
     let mut left = rustix::pipe::fcntl_getpipe_size(fd).unwrap_or(TERMINAL_BYTES_MAX);
@@ -196,6 +205,7 @@ async fn pump(
         left = left.saturating_sub(bytes.len());
         send(bytes).await.ok()?;
     }
+
     Some(())
 }
 

@@ -34,6 +34,7 @@ pub(super) async fn forward(
     else {
         return Err(Status::invalid_argument("the first message must specify the task and port"));
     };
+
     let task: TaskId = start.to.parse().map_err(rpc::invalid_argument)?;
     let port = u16::try_from(start.port)
         .map_err(|_| Status::invalid_argument(format!("invalid port {}", start.port)))?;
@@ -42,9 +43,11 @@ pub(super) async fn forward(
         Status::unavailable(format!("failed to connect to port {port} of {task}: {error}"))
     })?;
     let (from_task, to_task) = stream.into_split();
+
     let (responses, receiver) = mpsc::channel(16);
     tokio::spawn(feed(requests, to_task));
     tokio::spawn(pump(from_task, responses));
+
     Ok(receiver.into())
 }
 
@@ -68,6 +71,7 @@ async fn connect(agent: &AgentService, task: &TaskId, port: u16) -> io::Result<T
                 stream.set_nonblocking(true)?;
                 Ok(stream)
             });
+
             within.await.map_or(Err(error), TcpStream::from_std)
         }
         connected => connected,
@@ -96,6 +100,7 @@ async fn pump(mut from: OwnedReadHalf, responses: ResponseSender<ForwardResponse
         if responses.send(Ok(ForwardResponse { data })).await.is_err() {
             return;
         }
+
         count = tokio::select! {
             read = from.read(&mut buffer) => match read {
                 Ok(0) => return,

@@ -26,6 +26,7 @@ pub(super) async fn import(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must specify the image name"));
     };
+
     let reference = (!start.name.is_empty()).then(|| parse_reference(&start.name)).transpose()?;
     let chunks = requests.map(|request| match request.map(|request| request.message) {
         Ok(Some(Message::Chunk(bytes))) => Ok(bytes),
@@ -35,12 +36,14 @@ pub(super) async fn import(
         Err(status) => Err(Error::other(status)),
     });
     let reader = SyncIoBridge::new(StreamReader::new(chunks));
+
     let here = images.clone();
     let imported = blocking(move || import_archive(&here, reader, reference)).await;
     images::refresh(images).await;
     if imported.is_err() {
         images::collect_garbage(images).await;
     }
+
     let imported = imported.map_err(rpc::invalid_argument)?;
     Ok(StoredImages { images: imported.iter().map(describe).collect() })
 }
@@ -68,6 +71,7 @@ fn import_archive(
 ) -> Result<Vec<ImportedImage>> {
     let machine = &images.machine;
     let store = &images.machine.images;
+
     // Spool the archive to a file, because it may have to be read twice.
     let mut archive = tempfile::tempfile_in(&machine.config.data_dir)
         .context("failed to create a temporary file for the archive")?;
@@ -79,10 +83,12 @@ fn import_archive(
         "archive size exceeds the limit of {max_bytes} bytes (`limits.image`)"
     );
     archive.rewind()?;
+
     let options =
         ImportOptions { reference: reference.clone(), max_bytes, ..ImportOptions::default() };
     let before: BTreeSet<ImageReference> =
         store.list()?.iter().map(|(name, digest)| name.pinned(digest)).collect();
+
     let imported = match store.import(&archive, &options) {
         Err(ImportError::NotAnImage) => {
             archive.rewind()?;
@@ -93,6 +99,7 @@ fn import_archive(
         }
         imported => imported?,
     };
+
     let pinned =
         |ImportedImage { reference, image }: &ImportedImage| reference.pinned(&image.manifest);
     if let Err(error) = imported.iter().try_for_each(|image| check(machine, image)) {
@@ -101,9 +108,11 @@ fn import_archive(
         }
         return Err(error);
     }
+
     for image in imported.iter() {
         images.pending_imports.insert(pinned(image).to_string());
     }
+
     Ok(imported)
 }
 

@@ -42,11 +42,13 @@ pub(super) async fn logs(
     let member = super::find_container(&agent, &id, &request.container)?;
     let present = log_dir(&agent.machine, &member);
     let previous = previous_log_dir(&agent.machine, &member);
+
     if request.previous && !previous.is_dir() {
         return Err(Status::not_found(format!(
             "task {task} has no previous container on this node"
         )));
     }
+
     // Between two runs, the most recent log is the previous run's.
     let dir =
         if request.previous || !(request.follow || present.is_dir()) { previous } else { present };
@@ -59,6 +61,7 @@ pub(super) async fn logs(
             let _ = responses.send(Err(rpc::internal(error))).await;
         }
     });
+
     Ok(stream.into())
 }
 
@@ -87,10 +90,12 @@ fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
         state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
     let finished = member.finished(&agent.machine);
     let restarts = finished.as_ref().is_some_and(|finished| finished.restart.is_some());
+
     let own = state
         .and_then(|state| state.exit)
         .map(|exit| model_exit(&exit))
         .or(finished.map(|one| one.exit));
+
     // If an init container failed, the other containers never start.
     let exit = exit_cause(&agent.machine, id).filter(|_| !runs).map(|cause| cause.exit).or(own);
     let ill = task_health(&agent.machine, id).is_unhealthy();
@@ -112,14 +117,17 @@ async fn send(
         selection: LogFilter::new(since_ms, request.tail_lines),
         read: None,
     };
+
     let after = request.after;
     let (end, log) =
         spawn_limited(move || anyhow::Ok((end_position(&dir)?, LogReader::open(&dir, after)?)))
             .await??;
+
     // A task may write faster than its log is read, so the end must be fixed beforehand.
     let mut log = out.catch_up(log, end).await?;
     let tail = out.selection.take_tail();
     out.send(&tail).await?;
+
     // Send this even if there were no lines, so that a following client knows that all further
     // lines are new.
     out.respond(LogsResponse { lines: Vec::new(), read: out.read }).await?;
@@ -132,6 +140,7 @@ async fn send(
         }
         tokio::time::sleep(FOLLOW_POLL_INTERVAL).await;
     }
+
     Ok(())
 }
 
@@ -152,9 +161,11 @@ impl LogSender<'_> {
             (pieces, log) =
                 spawn_limited(move || log.read(MAX_BATCH_ENTRIES).map(|pieces| (pieces, log)))
                     .await??;
+
             let is_end = pieces.len() < MAX_BATCH_ENTRIES
                 || pieces.iter().any(|(at, _)| at.position >= until);
             self.read = pieces.last().map(|(cursor, _)| *cursor).or(self.read);
+
             let selected: Vec<_> =
                 pieces.into_iter().filter_map(|piece| self.selection.pass(piece)).collect();
             self.send(&selected).await?;
@@ -190,6 +201,7 @@ mod tests {
         write(dir.path(), 0, 1..9);
         let (answer, mut responses) = mpsc::channel(8);
         send(dir.path().into(), request, &answer, || false).await.unwrap();
+
         let mut text = String::new();
         let mut read = None;
         while let Ok(response) = responses.try_recv() {
@@ -199,6 +211,7 @@ mod tests {
             }
             read = response.read;
         }
+
         (text.replace('\n', " ").trim().to_owned(), read.map(|read| read.at_ms / 1000 % 60))
     }
 
@@ -210,6 +223,7 @@ mod tests {
             let request = LogsRequest { tail_lines: Some(most), follow: true, ..request.clone() };
             assert_eq!(sent(&request).await, (text.into(), Some(8)));
         }
+
         let since = humantime::parse_rfc3339("2026-01-31T12:00:05.1Z").unwrap().elapsed().unwrap();
         let request = LogsRequest { since: dray_proto::time::duration(since), ..request };
         assert_eq!(sent(&request).await, ("6 7 8".into(), Some(8)));
@@ -222,12 +236,14 @@ mod tests {
         let (answer, mut responses) = mpsc::channel(1);
         let path = dir.path().to_owned();
         tokio::spawn(async move { send(path, &LogsRequest::default(), &answer, || true).await });
+
         let mut lines = 0;
         while let Some(response) = responses.recv().await {
             lines += response.unwrap().lines.len();
             assert!(lines <= 1000 + MAX_BATCH_ENTRIES, "the request follows the log");
             end = write(dir.path(), end, 0..1000);
         }
+
         assert!(lines >= 1000);
     }
 

@@ -48,6 +48,7 @@ pub(super) fn run_command(
             });
         }
     };
+
     let dir = machine.config.data_dir.join("maintenance");
     private_dir(&dir)?;
     let is_reboot = matches!(request.command, Some(Command::RebootFrom(_)));
@@ -59,6 +60,7 @@ pub(super) fn run_command(
     };
     let outcome =
         ensure_started(&dir, (&job, request.attempt), command, machine.config.name.as_str())?;
+
     // A shutdown may end the command that has begun it.
     let was_killed = |outcome: &Outcome| matches!(outcome, Outcome::Failure(why) if why.starts_with(INTERRUPTED));
     Ok(RunCommandResponse {
@@ -81,6 +83,7 @@ fn ensure_started(
     if lock.try_lock().is_err() {
         return Ok(None);
     }
+
     let exit_code = |status: &Path| fs::read_to_string(status).ok()?.trim().parse::<u8>().ok();
     let files = fs::read_dir(dir).failed_to("list", dir)?.flatten();
     let mut attempts =
@@ -88,10 +91,12 @@ fn ensure_started(
     if attempts.any(|file| exit_code(&file.path().with_extension("status")) == Some(0)) {
         return Ok(Some(Outcome::Succeeded(true)));
     }
+
     if !log.exists() {
         File::create(&log).and_then(|file| file.sync_all()).failed_to("create", &log)?;
         let mut shell = std::process::Command::new("sh");
         shell.args(["-c", WRAPPER, command]).arg(base).env("DRAY_NODE", node).process_group(0);
+
         let mut child = shell
             .stdin(lock)
             .stdout(Stdio::null())
@@ -99,8 +104,10 @@ fn ensure_started(
             .spawn()
             .context("failed to run sh")?;
         std::thread::spawn(move || child.wait());
+
         return Ok(None);
     }
+
     let failure = match exit_code(&status) {
         Some(code @ 1..128) => format!("the command exited with code {code}"),
         Some(_) | None => INTERRUPTED.into(),
@@ -111,6 +118,7 @@ fn ensure_started(
         .iter()
         .flat_map(|line| ["\n| ", line])
         .collect();
+
     Ok(Some(Outcome::Failure(format!("{failure}; its output is in {}{tail}", log.display()))))
 }
 
@@ -133,6 +141,7 @@ mod tests {
         let script = |end: &str| {
             format!("echo $DRAY_NODE >>{0}; sleep 0.2; echo end >>{0}; {end}", runs.display())
         };
+
         for (attempt, command, start, end) in [
             (1, "echo full; exit 3", "the command exited with code 3", "\n| full"),
             (2, "kill -9 $PPID", INTERRUPTED, ".log"),
@@ -143,11 +152,13 @@ mod tests {
                 "{outcome:?}"
             );
         }
+
         // The third attempt times out, and the next ones begin while it runs.
         assert_eq!(ensure_started(dir.path(), ("a", 3), &script(""), "node-1").unwrap(), None);
         for job in [("b", 1), ("a", 4)] {
             assert_eq!(finish(dir.path(), job, &script("")), Outcome::Succeeded(true));
         }
+
         assert_eq!(fs::read_to_string(runs).unwrap(), "node-1\nend\n".repeat(4));
     }
 }

@@ -161,6 +161,7 @@ where
             let end = ended.map(|ended| ended.map(Event::Done).map_err(refused));
             let all: Vec<_> =
                 notes.chain([Event::Progress(progress.snapshot())]).map(Ok).chain(end).collect();
+
             for update in all {
                 if answers
                     .send(update.map(|update| wire::NodeImageEvent { event: Some(update) }))
@@ -170,11 +171,13 @@ where
                     return;
                 }
             }
+
             if is_last {
                 return;
             }
         }
     });
+
     Response::new(stream.into())
 }
 

@@ -163,22 +163,27 @@ mod tests {
             needed: 9,
             available: 7,
         });
+
         assert_eq!(
             (lacks.severity(), lacks.check.as_str()),
             (Severity::Blocker, "InsufficientCapacity")
         );
+
         assert!(
             lacks
                 .message
                 .starts_with("the task needs 9 bytes of disk space on the target, but only 7")
         );
+
         let offer =
             || Ok(OfferResponse { findings: vec![lacks.clone()], ..OfferResponse::default() });
         assert_eq!(findings(offer(), |_| Ok(1)), std::slice::from_ref(&lacks));
+
         let older = findings(offer(), |_| Err(anyhow!("too old"))).remove(1);
         assert_eq!((older.severity(), older.message.as_str()), (Severity::Blocker, "too old"));
         let silent = findings(Err(anyhow!("no route")), |_| Ok(1)).remove(0);
         assert_eq!(silent.severity(), Severity::Warning);
+
         assert!(silent.message.contains("failed to check") && silent.message.contains("no route"));
     }
 }

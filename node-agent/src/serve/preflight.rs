@@ -31,6 +31,7 @@ pub(super) async fn preflight(
         .ok_or_else(|| Status::invalid_argument("migration parameters are missing"))?;
     let params = MigrationParams::try_from(params).map_err(rpc::invalid_argument)?;
     let id = InstanceId { task: task.clone(), epoch: Epoch(request.epoch) };
+
     let machine = &source.machine;
     // Hold the probe lock, or the inspection would find an exec probe's process in the container.
     let turn = probe_locks.lock(&id).await;
@@ -39,12 +40,14 @@ pub(super) async fn preflight(
         .blocking_for(&id, move |machine, id| inspect(machine, &assignment, id, params))
         .await;
     drop(turn);
+
     let inspection =
         inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
     let counts = &inspection.report.counts;
     let long_freeze =
         source.history.check_freeze(&task, counts, params.predicted_freeze_limit_ms());
     let lowered_limit = source.check_lowered_limits(&id).map_err(rpc::internal)?;
+
     let mut findings: Vec<PreflightFinding> = inspection
         .blockers
         .iter()
@@ -53,17 +56,20 @@ pub(super) async fn preflight(
         .filter(|blocker| blocks(blocker, inspection.engine))
         .map(finding)
         .collect();
+
     if params.engine == MigrationEngine::PreRestore
         && let Some(cause) = &inspection.unsupported
     {
         findings.push(offer::finding(Severity::Blocker, "Engine", format!("{cause}: {USE_AUTO}")));
     }
+
     let (unmet, stored_bytes) =
         offer::query_target(machine, &target, &request.target_address, &inspection).await;
     findings.extend(unmet);
     if findings.iter().any(|finding| finding.severity() == Severity::Blocker) {
         source.rechecks.put(&id, ());
     }
+
     findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
     let known = PastCosts {
         bandwidth: source.history.bandwidth(&target),
@@ -71,9 +77,11 @@ pub(super) async fn preflight(
     };
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
     let inputs = cost::EstimateInputs { params, engine: inspection.engine, known, node_limit };
+
     let files_bytes = inspection.demand.needs.disk_bytes.saturating_sub(stored_bytes);
     let mut estimate = cost::estimate(&inspection.report, files_bytes, &inputs);
     estimate.engine_reason = inspection.unsupported.unwrap_or_default();
+
     Ok(PreflightResponse { findings, estimate: Some(estimate) })
 }
 
@@ -86,11 +94,13 @@ fn finding(blocker: &Blocker) -> PreflightFinding {
         );
         return offer::finding(Severity::Warning, "Entered", message);
     }
+
     let message =
         format!("{blocker}; a migration waits up to {} s for this to pass", timeout.as_secs());
     if blocker.is_passing_fork() {
         return offer::finding(Severity::Warning, "OverLimit", message);
     }
+
     PreflightFinding { message, ..offer::blocker(blocker) }
 }
 
@@ -103,6 +113,7 @@ fn postcopy_warning(params: MigrationParams) -> PreflightFinding {
         | MigrationMode::StopCopy
         | MigrationMode::Never => "if pre-copy doesn't converge in time, ",
     };
+
     let message = format!(
         "{when}the task resumes on the target before all of its memory has arrived; if the source \
          node fails before then, the task loses its memory and is restarted according to its \

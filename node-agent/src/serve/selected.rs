@@ -34,6 +34,7 @@ impl SelectedContainer {
             task.ok_or_else(|| Status::not_found(format!("task {id} not found on this node")))?;
         let named = InstanceContainer::named(&task.instance(), &task, container);
         let (member, task) = named.map_err(|error| Status::not_found(format!("{error:#}")))?;
+
         Ok(SelectedContainer {
             spec: task.template.containers[0].clone(),
             name: runtime_id(&member),

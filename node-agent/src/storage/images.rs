@@ -107,6 +107,7 @@ impl Images {
 pub(crate) async fn run_reconciler(images: Images) {
     refresh(&images).await;
     let mut assignment = images.node.watch_assignment();
+
     // A killed agent may have left unreferenced files behind.
     let mut needs_gc = true;
     loop {
@@ -117,6 +118,7 @@ pub(crate) async fn run_reconciler(images: Images) {
         let known: BTreeSet<_> =
             wanted.iter().map(|image| pinned(&image.reference, &image.digest)).collect();
         images.pending_imports.prune(|image| known.contains(image));
+
         for image in wanted.into_iter().filter(|image| !is_listed(&images, image)) {
             if let Err(error) = ensure(&images, &image).await {
                 tracing::warn!(image = image.reference, "failed to fetch image: {error:#}");
@@ -124,6 +126,7 @@ pub(crate) async fn run_reconciler(images: Images) {
                 needs_gc = true;
             }
         }
+
         for image in surplus.iter().filter(|image| is_surplus(&images, image)) {
             if images.pending_imports.all().contains(&image.reference) {
                 needs_retry = true;
@@ -134,10 +137,12 @@ pub(crate) async fn run_reconciler(images: Images) {
                 needs_gc = true;
             }
         }
+
         if needs_gc {
             needs_gc = !collect_garbage(&images).await;
             needs_retry |= needs_gc;
         }
+
         tokio::select! {
             // Cancel-safe: an assignment change stays pending if the retry delay fires first.
             changed = assignment.changed() => if changed.is_err() { return },
@@ -189,6 +194,7 @@ pub(crate) async fn layers(
         )
     })?;
     let digest = ensure(images, image).await?;
+
     let name = image.reference.clone();
     let unpack = move |machine: &Machine| {
         let layers = machine.images.stack(&machine.images.image(&digest)?, &machine.limits.image);
@@ -219,6 +225,7 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     if is_present(images, &reference, &digest).await? {
         return Ok(digest);
     }
+
     let fetching = images.fetching(&digest);
     let _guard = fetching.permit.acquire().await?;
     if is_present(images, &reference, &digest).await? {
@@ -227,9 +234,11 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
         refresh(images).await;
         return Ok(digest);
     }
+
     if image.holders.is_empty() {
         report_missing(images, &reference, &digest);
     }
+
     let mut failures = Vec::new();
     for holder in image.holders.iter().filter(|holder| **holder != images.machine.config.listen) {
         match peers::fetch(
@@ -248,6 +257,7 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
             Err(error) => failures.push(format!("{holder}: {error:#}")),
         }
     }
+
     if failures.is_empty() {
         bail!("no available node has image {reference}")
     } else {
@@ -269,6 +279,7 @@ async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest
     if named {
         refresh(images).await;
     }
+
     Ok(known || named)
 }
 

@@ -77,6 +77,7 @@ impl Secrets {
             };
             contents.insert(source.clone(), content);
         }
+
         let root_id = self.machine.root_id(task.ip)?;
         Ok(FetchedSecrets { instance: id.clone(), container: container.clone(), root_id, contents })
     }
@@ -109,6 +110,7 @@ impl Secrets {
                     tracing::warn!(task = %task.task, "failed to update secret files: {error:#}");
                 }
             }
+
             if let Ok(Err(_closed)) = timeout(UPDATE_CHECK_INTERVAL, changes.changed()).await {
                 return;
             }
@@ -122,6 +124,7 @@ impl Secrets {
             if !changes || !self.store.lock().is_outdated(&id, container) {
                 continue;
             }
+
             let fetched = self.fetch(&id, task, container).await?;
             let store = self.store.lock();
             if store.is_outdated(&id, container) {
@@ -129,6 +132,7 @@ impl Secrets {
                 tracing::info!(instance = %id, "updated secret files");
             }
         }
+
         Ok(())
     }
 

@@ -54,6 +54,7 @@ impl VolumeService {
         if let Err(error) = self.machine.blocking(sweep_imports).await {
             tracing::warn!("failed to remove interrupted imports: {error:#}");
         }
+
         tokio::join!(
             discard::run(self),
             send::run(self),

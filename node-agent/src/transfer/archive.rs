@@ -259,6 +259,7 @@ impl Read for ArchiveReader {
                 None => return Err(Error::other("the archive stream ended unexpectedly")),
             }
         }
+
         let count = to.len().min(self.current.len());
         to[..count].copy_from_slice(&self.current.split_to(count));
         Ok(count)
@@ -288,6 +289,7 @@ mod tests {
             .unwrap();
         drop(to);
         assert!(ArchiveReader::new(from).read_to_end(&mut Vec::new()).is_err());
+
         let (to, from) = mpsc::channel(4);
         to.blocking_send(ArchivePart::Done).ok().unwrap();
         assert_eq!(ArchiveReader::new(from).read_to_end(&mut Vec::new()).unwrap(), 0);

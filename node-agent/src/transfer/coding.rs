@@ -83,6 +83,7 @@ pub(super) fn maybe_compress(data: Bytes, choice: &mut AdaptiveCompression) -> (
     if data.len() < COMPRESS_BYTES_MIN {
         return (Coding::Unspecified, data);
     }
+
     let packed = match choice.choose() {
         ChunkEncoding::Raw => None,
         ChunkEncoding::Compressed => compress(&data, choice),
@@ -171,6 +172,7 @@ fn checksum(process: u32, runs: &[PageRun], data: &[u8]) -> u32 {
         hasher.update(&run.first.to_le_bytes());
         hasher.update(&run.count.to_le_bytes());
     }
+
     hasher.update(data);
     hasher.finalize()
 }
@@ -249,6 +251,7 @@ mod tests {
         check(|m| m.runs[1].first = 1 << 35, "invalid page range");
         check(|m| m.runs.swap(0, 1), "invalid page range");
         check(|m| m.runs[0].count = 0, "invalid page range");
+
         check(|m| m.runs[0].count = 257, "too large");
     }
 

@@ -13,6 +13,7 @@ pub(crate) fn announce_memfd(process: u32, origin: &MemfdOrigin) -> MigrateMemfd
         inode: origin.inode,
         ..MigrateMemfd::default()
     };
+
     match origin.kind.clone() {
         MemfdKind::Memory { name, huge_page_bytes } => {
             MigrateMemfd { name: name.into(), huge_page_bytes, ..message }

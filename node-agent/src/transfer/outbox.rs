@@ -111,6 +111,7 @@ impl Outbox {
             cancel: cancel.clone(),
             runtime: Handle::current(),
         };
+
         (outbox, stream)
     }
 
@@ -258,6 +259,7 @@ fn spawn_encoder(
     let memory = choice.clone();
     let archives = choice;
     let counters = sent.clone();
+
     let encoder = Encoder {
         messages,
         counters,
@@ -267,6 +269,7 @@ fn spawn_encoder(
         window: BandwidthWindow::start(),
     };
     tokio::task::spawn_blocking(move || encoder.run(queue));
+
     let paced = ReceiverStream::new(stream).then(move |message: MigrateRequest| {
         let wait = pacer.take(payload(&message));
         let sent = sent.clone();
@@ -278,6 +281,7 @@ fn spawn_encoder(
             message
         }
     });
+
     (items, futures::stream::once(async move { first }).chain(paced))
 }
 
@@ -330,6 +334,7 @@ impl Encoder {
         };
         let message = MigrateRequest { message: Some(message) };
         self.bytes += payload(&message);
+
         message
     }
 
@@ -340,11 +345,13 @@ impl Encoder {
         let waited = Instant::now();
         let is_full = self.messages.capacity() == 0;
         self.messages.blocking_send(message)?;
+
         let waited = if is_full { waited.elapsed() } else { Duration::ZERO };
         if let Some((bytes, took)) = self.window.add(bytes, waited) {
             self.memory.record_sent(bytes, took);
             self.archives.record_sent(bytes, took);
         }
+
         Ok(())
     }
 }
@@ -370,10 +377,12 @@ impl BandwidthWindow {
         if self.bytes < SAMPLE_BYTES {
             return None;
         }
+
         let bytes = self.bytes;
         let waited = self.waited;
         let took = self.began.elapsed();
         *self = BandwidthWindow::start();
+
         (waited > took / 2).then_some((bytes, took))
     }
 }
@@ -444,6 +453,7 @@ mod tests {
             &CancellationToken::new(),
         );
         let counted = outbox.clone();
+
         let producer = tokio::task::spawn_blocking(move || {
             for (name, count) in [("a", CHUNK_BYTES + 5), ("b", 3), ("c", 0)] {
                 let mut archive = outbox.archive(name.into());
@@ -452,6 +462,7 @@ mod tests {
             }
             outbox.put(OutboxItem::End).unwrap();
         });
+
         let messages: Vec<_> = stream.take(6).collect().await;
         producer.await.unwrap();
         let chunks: Vec<_> = messages[1..5]
@@ -463,11 +474,13 @@ mod tests {
                 other => panic!("{other:?}"),
             })
             .collect();
+
         assert_eq!(messages[0], first);
         assert_eq!(
             chunks,
             [("a", CHUNK_BYTES, false), ("a", 5, true), ("b", 3, true), ("c", 0, true)]
         );
+
         let end = Some(Message::End(MigrateEnd { bytes: CHUNK_BYTES as u64 + 8 }));
         assert_eq!(messages[5].message, end);
         assert_eq!(counted.sent().total(), CHUNK_BYTES as u64 + 8);
@@ -481,6 +494,7 @@ mod tests {
         let memory = slow.clone();
         let archives = slow;
         let counters = Arc::new(Counters::default());
+
         let mut encoder = Encoder {
             messages,
             counters,
@@ -489,18 +503,22 @@ mod tests {
             archives,
             window: BandwidthWindow::start(),
         };
+
         let files: Bytes = b"something that is written often ".repeat(CHUNK_BYTES / 32).into();
         let item = OutboxItem::Chunk { archive: "files".into(), data: files.clone(), last: true };
         let message = encoder.encode(item);
         assert!(encoder.bytes == payload(&message) && encoder.bytes < CHUNK_BYTES as u64 / 10);
         assert_eq!(encoder.counters.content.load(Ordering::Relaxed), files.len() as u64);
         encoder.messages.send(message).await.unwrap();
+
         let Some(Message::Chunk(chunk)) = stream.recv().await.unwrap().message else {
             panic!("expected a chunk")
         };
+
         let (to, from) = mpsc::channel(2);
         to.send(ArchivePart::Data { coding: chunk.coding, data: chunk.data }).await.ok().unwrap();
         to.send(ArchivePart::Done).await.ok().unwrap();
+
         let read = move || {
             let mut read = Vec::new();
             ArchiveReader::new(from).read_to_end(&mut read).map(|_| read)
@@ -521,6 +539,7 @@ mod tests {
             AdaptiveCompression::default(),
             &CancellationToken::new(),
         );
+
         let (parallel, _messages) = mpsc::channel(ENCODER_QUEUE_CAPACITY + 1);
         outbox.add_memory_stream(parallel.clone());
         let uses_parallel = |item: &OutboxItem| outbox.queue_for(item).same_channel(&parallel);
@@ -539,6 +558,7 @@ mod tests {
         outbox.begin_round();
         assert!(uses_parallel(&pages(1)));
         outbox.close_memory_streams();
+
         assert!(!uses_parallel(&pages(1)));
     }
 
@@ -560,15 +580,18 @@ mod tests {
         let pacer = node.limited(Some(1000));
         let other = node.limited(None);
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
+
         let (outbox, _messages) = Outbox::new(
             first,
             pacer.clone(),
             AdaptiveCompression::default(),
             &CancellationToken::new(),
         );
+
         assert!(pacer.take(10_000_000) + pacer.take(1) > Duration::from_secs(1));
         outbox.lift_limit();
         assert_eq!(pacer.take(10_000_000), Duration::ZERO);
+
         assert!(other.take(1) > Duration::ZERO);
     }
 }

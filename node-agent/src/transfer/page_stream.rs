@@ -186,6 +186,7 @@ mod tests {
                 frame(pack(pages(), &mut AdaptiveCompression::with_link_rate(link_rate))).unwrap(),
             );
         }
+
         stream.put_u32(END_OF_SERIES);
         stream
     }

@@ -75,12 +75,14 @@ impl LiveProgress {
         let Some(RoundStart { outbox, content_bytes, at }) = &self.round else {
             return self.baseline;
         };
+
         let since = outbox.content() - content_bytes;
         let bandwidth_bytes_per_s = if at.elapsed() > RATE_WINDOW_MIN {
             rate(since, at.elapsed())
         } else {
             self.baseline.bandwidth_bytes_per_s
         };
+
         TransferStatus {
             sent: outbox.sent(),
             compared_bytes: outbox.compared_bytes(),

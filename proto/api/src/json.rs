@@ -125,16 +125,19 @@ fn write_message<S: Serializer>(
         DURATION => return to.collect_str(&format_args!("{}s", micros(message) as f64 / 1e6)),
         _ => {}
     }
+
     if let Some(field) = of.fields().next().filter(|_| of.full_name() == STRING_LIST) {
         return Typed { value: &message.get_field(&field), field: &field, is_for_people }
             .serialize(to);
     }
+
     let is_in_manifest = of.parent_file().name() == "dray/v1/manifest.proto";
     let mut map = to.serialize_map(None)?;
     if is_object(&of) {
         map.serialize_entry("apiVersion", API_VERSION)?;
         map.serialize_entry("kind", of.name())?;
     }
+
     for field in of
         .fields()
         .filter(|field| message.has_field(field) || (!is_in_manifest && shows_default(field)))
@@ -145,6 +148,7 @@ fn write_message<S: Serializer>(
             &Typed { value: &value, field: &field, is_for_people },
         )?;
     }
+
     map.end()
 }
 
@@ -171,6 +175,7 @@ fn duration(message: &DynamicMessage) -> Duration {
 /// Formats Unix microseconds as RFC 3339 in UTC, with milliseconds unless the time is more precise.
 pub fn rfc3339(us: u64) -> String {
     const END_OF_9999_US: u64 = 253_402_300_799_999_000;
+
     let us = us.min(END_OF_9999_US);
     let format = if us.is_multiple_of(1000) {
         humantime::format_rfc3339_millis

@@ -126,6 +126,7 @@ fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
                 return Err(problems);
             }
         };
+
     let locate = |Violation { field, problem }| Problem {
         position: tree.position_of(&field),
         field,
@@ -133,6 +134,7 @@ fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
     };
     check(definition.clone())
         .map_err(|invalid| invalid.violations.into_iter().map(locate).collect::<Vec<_>>())?;
+
     Ok(Document { definition, tree })
 }
 
@@ -147,6 +149,7 @@ fn check_header(tree: &mut Node) -> Vec<Problem> {
     let mut problems: Vec<Problem> = missing
         .map(|key| Problem { position, field: key.into(), text: "missing required field".into() })
         .collect();
+
     let is_known = |node: &Node| {
         KINDS.iter().any(|kind| node.text().is_some_and(|text| text.eq_ignore_ascii_case(kind)))
     };
@@ -156,6 +159,7 @@ fn check_header(tree: &mut Node) -> Vec<Problem> {
         let text = unknown_value(&field, node.text().unwrap_or_default(), KINDS);
         problems.push(Problem { position: node.position, field, text });
     }
+
     problems
 }
 
@@ -180,6 +184,7 @@ pub fn qualify(
     );
     let wire::Metadata { name, namespace: own, .. } = metadata_mut(definition);
     let refuse = |problem: String| Err(ValidationError::field("metadata.namespace", problem));
+
     if is_cluster_wide {
         return if own.is_empty() {
             Ok(())
@@ -187,6 +192,7 @@ pub fn qualify(
             refuse("objects of this kind are in no namespace; remove it".into())
         };
     }
+
     let in_name = name.split_once('.').map(|(_, suffix)| suffix);
     let named = [in_name, Some(own.as_str()).filter(|own| !own.is_empty()), namespace];
     let first = named.into_iter().flatten().next().unwrap_or(namespace::DEFAULT).to_owned();
@@ -198,12 +204,14 @@ pub fn qualify(
             "the object is in the namespace {first:?}, but {other:?} was specified too{hint}"
         ));
     }
+
     if !is_label(&first) {
         let field = if in_name.is_some() { "metadata.name" } else { "metadata.namespace" };
         let problem =
             format!("invalid namespace {first:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
         return Err(ValidationError::field(field, problem));
     }
+
     *name = namespace::qualify(name, &first);
     *own = if first == namespace::DEFAULT { String::new() } else { first };
     Ok(())
@@ -251,13 +259,16 @@ pub fn check_workload(workload: wire::Workload) -> Result<CheckedWorkload, Valid
     {
         container.name = namespace::short(&name);
     }
+
     let violations = [violations(&name, &labels, &spec), schedule_violations(&spec)].concat();
     if !violations.is_empty() {
         return Err(ValidationError { violations });
     }
+
     for container in &mut spec.template.containers {
         container.image = normalized(&container.image);
     }
+
     let name = name
         .parse()
         .map_err(|error| ValidationError::field("metadata.name", format!("{error}")))?;
@@ -277,6 +288,7 @@ fn check_secret(
             format!("a {kind} can't have labels; remove them"),
         ));
     }
+
     let mut entries: SecretEntries =
         text.into_iter().map(|(key, value)| (key, value.into())).collect();
     for (key, value) in binary {
@@ -287,6 +299,7 @@ fn check_secret(
             ));
         }
     }
+
     let id = SecretId { kind, name };
     let violations = secret_violations(&id, &entries);
     if violations.is_empty() {

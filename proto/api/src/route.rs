@@ -123,6 +123,7 @@ pub fn find(verb: &str, path: &str) -> Result<(&'static Route, Captures), Mismat
     if prefix.is_some() && !route.is_namespaced() {
         return Err(Mismatch::Path);
     }
+
     Ok((
         route,
         Captures { namespace: prefix.map(|(name, _)| name.into()), parameter: parameter.into() },
@@ -168,6 +169,7 @@ impl Route {
             field: json_path(&message, name.trim_end_matches('*')),
             has_slashes: name.ends_with('*'),
         });
+
         let input = match body_of(&call.input()) {
             _ if call.is_client_streaming() && verb == "GET" => Input::WebSocket,
             Some(field) if call.is_client_streaming() => Input::Upload(field),
@@ -176,6 +178,7 @@ impl Route {
             None if matches!(verb, "GET" | "DELETE") => Input::Query,
             None => Input::Fields,
         };
+
         let output = match (call.is_client_streaming(), call.is_server_streaming()) {
             _ if input == Input::WebSocket => Output::WebSocket,
             (_, false) => Output::Json,
@@ -284,6 +287,7 @@ fn json_path(of: &MessageDescriptor, path: &str) -> String {
     let Some(field) = of.get_field_by_name(name).or_else(|| of.get_field_by_json_name(name)) else {
         return path.into();
     };
+
     match (nested(&field), rest.split_once('.')) {
         (Some(of), Some((index, rest))) => {
             format!("{}{index}.{}", field.json_name(), json_path(&of, rest))
@@ -301,10 +305,12 @@ mod tests {
         for call in descriptor::calls(&POOL) {
             assert!(ROUTES.iter().any(|route| route.call == call), "{} has no route", call.name());
         }
+
         for route in ROUTES.iter() {
             let path =
                 split(&route.path).map_or(route.path.clone(), |(a, _, b)| format!("{a}x{b}"));
             assert_eq!(find(&route.verb, &path).unwrap().0.call, route.call);
+
             let fields: Vec<_> =
                 route.message.fields().flat_map(leaves).map(|(name, _)| name).collect();
             assert!(
@@ -334,6 +340,7 @@ mod tests {
             let request = route.request(&captures, query, body).ok()?;
             Some(serde_json::to_string(&crate::json::Json::from(request)).unwrap())
         };
+
         let short = r#"{"metadata":{"name":"pw"}}"#;
         let full = r#"{"metadata":{"name":"pw.shop"}}"#;
         for (verb, rest, query, body, wanted) in [
@@ -347,6 +354,7 @@ mod tests {
         ] {
             assert!(check(verb, rest, query, body).unwrap().contains(wanted), "{rest}");
         }
+
         for (verb, rest, query, body) in [
             ("GET", "nodes", "", ""),
             ("GET", "migrations/m-1", "", ""),

@@ -26,6 +26,7 @@ fn count(of: &MessageDescriptor, mut bytes: &[u8]) -> Option<usize> {
             _ => skip_field(encoding, number, &mut bytes, DecodeContext::default()).ok()?,
         }
     }
+
     Some(total)
 }
 

@@ -76,6 +76,7 @@ impl Node {
                 .min_by_key(|(_, rest)| rest.len()),
             Value::Missing | Value::Null | Value::Scalar(_) => None,
         };
+
         child.map_or(self.key_position, |(node, rest)| node.position_of(rest))
     }
 }
@@ -83,6 +84,7 @@ impl Node {
 impl From<serde_json::Value> for Node {
     fn from(json: serde_json::Value) -> Node {
         use serde_json::Value as Json;
+
         Node::new(match json {
             Json::Null => Value::Null,
             Json::String(text) => Value::Scalar(text),
@@ -108,6 +110,7 @@ pub fn parse(text: &str) -> Result<Vec<Node>, Problem> {
         })?;
         builder.handle_event(&event, position(&span.start))?;
     }
+
     builder.documents.retain(|document| !matches!(document.value, Value::Missing | Value::Null));
     Ok(builder.documents)
 }
@@ -158,6 +161,7 @@ impl Builder {
             Event::SequenceEnd | Event::MappingEnd => return self.close(),
             _ => return Ok(()),
         };
+
         let bytes_before = self.bytes;
         self.bytes += bytes + size_of::<Node>();
         if self.bytes > TREE_BYTES_MAX || self.open.len() + depth > DEPTH_MAX {
@@ -166,6 +170,7 @@ impl Builder {
                 "the text is too large or too deeply nested, with its aliases expanded",
             ));
         }
+
         let node = Node { value, position, key_position: position };
         self.open.push(PartialNode {
             node,
@@ -174,6 +179,7 @@ impl Builder {
             bytes_before,
             depth,
         });
+
         if matches!(event, Event::Scalar(..) | Event::Alias(_)) { self.close() } else { Ok(()) }
     }
 
@@ -182,17 +188,20 @@ impl Builder {
         else {
             return Ok(());
         };
+
         match &mut node.value {
             Value::List(items) => items.extend(children),
             Value::Map(entries) => entries.extend(paired(children)?),
             Value::Missing | Value::Null | Value::Scalar(_) => {}
         }
+
         if let Some(id) = anchor {
             let bytes = self.bytes - bytes_before;
             // The anchor's own copy counts too: nested anchors would otherwise multiply the memory.
             self.bytes += bytes;
             self.anchors.insert(id, Anchor { value: node.value.clone(), bytes, depth });
         }
+
         match self.open.last_mut() {
             Some(parent) => {
                 parent.depth = parent.depth.max(depth + 1);
@@ -200,6 +209,7 @@ impl Builder {
             }
             None => self.documents.push(node),
         }
+
         Ok(())
     }
 }
@@ -228,10 +238,12 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>, Problem> {
             _ => return Err(syntax(key.position, "a key must be a single, non-empty value")),
         }
     }
+
     if !inherited.is_empty() {
         let mut known: BTreeSet<String> = entries.iter().map(|(name, _)| name.clone()).collect();
         entries.extend(inherited.into_iter().filter(|(name, _)| known.insert(name.clone())));
     }
+
     Ok(entries)
 }
 

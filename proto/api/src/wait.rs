@@ -46,6 +46,7 @@ pub fn release(workload: &wire::Workload, revision: u64) -> Verdict {
     let (Some(status), Some(ready)) = (&workload.status, workload.condition(READY)) else {
         return Verdict::Pending("has no status yet".into());
     };
+
     let current = status.revision;
     if current <= revision {
         return if current == revision {
@@ -54,12 +55,14 @@ pub fn release(workload: &wire::Workload, revision: u64) -> Verdict {
             Verdict::Pending(format!("waiting for revision {revision}"))
         };
     }
+
     let run = status.runs.iter().find(|run| run.number == revision && run.ended_at.is_some());
     let failure = status
         .revisions
         .iter()
         .find(|known| known.number == revision)
         .and_then(|known| known.failure.as_ref());
+
     match (run.map(|run| &run.failure), failure) {
         (Some(None), _) => Verdict::Met(format!("run {revision} succeeded")),
         (Some(Some(failure)), _) => {
@@ -94,12 +97,14 @@ mod tests {
             reason: "exited".into(),
             last_logs: "oops".into(),
         };
+
         let revision = |number, origin: wire::RevisionOrigin, failure| wire::Revision {
             number,
             origin: origin.into(),
             failure,
             ..Default::default()
         };
+
         let status = wire::WorkloadStatus {
             revision: 3,
             revisions: vec![
@@ -116,12 +121,14 @@ mod tests {
         };
         let workload = wire::Workload { status: Some(status), ..Default::default() };
         assert_eq!(last_release(&workload), 2);
+
         let failed = "revision 2 failed; replaced by revision 3\ntask/web-0: exited\n  | oops";
         assert_eq!(release(&workload, 2), Verdict::Failed(failed.into()));
         assert!(
             matches!(release(&workload, 1), Verdict::Failed(why) if why.contains("superseded"))
         );
         assert!(matches!(release(&workload, 3), Verdict::Met(_)));
+
         assert!(matches!(release(&workload, 4), Verdict::Pending(_)));
     }
 }

@@ -373,6 +373,7 @@ impl Assignment {
         if diff.base != self.generation {
             return Err(GenerationMismatch { base: diff.base, generation: self.generation });
         }
+
         self.generation = diff.generation;
         self.position = diff.position;
         apply_map(&mut self.tasks, diff.tasks);
@@ -384,9 +385,11 @@ impl Assignment {
         apply_map(&mut self.volumes, diff.volumes);
         apply_map(&mut self.workloads, diff.workloads);
         self.node = diff.node.or(self.node.take());
+
         if !diff.schedulers.is_empty() {
             self.schedulers = diff.schedulers;
         }
+
         Ok(())
     }
 }
@@ -533,12 +536,14 @@ mod tests {
         let mut old = Assignment { generation: 4, ..Default::default() };
         old.routes.insert(Ipv4Addr::new(10, 88, 0, 1), Ipv4Addr::new(10, 77, 0, 1));
         old.routes.insert(Ipv4Addr::new(10, 88, 0, 2), Ipv4Addr::new(10, 77, 0, 1));
+
         let mut new = Assignment { generation: 5, ..Default::default() };
         new.routes.insert(Ipv4Addr::new(10, 88, 0, 2), Ipv4Addr::new(10, 77, 0, 2));
         let diff = old.diff(&new);
         assert_eq!(diff.routes.len(), 2);
         old.apply(diff.clone()).unwrap();
         assert_eq!(old, new);
+
         assert_eq!(old.apply(diff), Err(GenerationMismatch { base: 4, generation: 5 }));
     }
 

@@ -108,6 +108,7 @@ impl FromStr for QuietHours {
         Tz::from_str(time_zone).map_err(|_| {
             format!("unknown time zone {time_zone:?}: use a name such as Europe/Berlin")
         })?;
+
         Ok(QuietHours { from_minute, to_minute, time_zone: time_zone.into() })
     }
 }
@@ -225,6 +226,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for bad in ["", "9-17", "09:00-09:00", "24:00-01:00", "09:00-17:00 Mars"] {
             assert!(bad.parse::<QuietHours>().is_err(), "{bad}");
         }
@@ -239,12 +241,14 @@ mod tests {
             [0, 1, 2, 100].map(|hours| record.recent(hours * HOUR_MS)),
             [2.0, 1.0, 0.5, 0.0]
         );
+
         let backoffs = [(); 7].map(|()| {
             record.record_failure(0);
             record.backoff_ms(0) / 60_000
         });
         assert_eq!(backoffs, [2, 8, 32, 128, 512, 1440, 1440]);
         record.record_success(u64::MAX);
+
         assert_eq!((record.backoff_ms(0), record.freeze_ms), (0, FREEZE_MAX_MS));
     }
 }

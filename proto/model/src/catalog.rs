@@ -130,12 +130,14 @@ impl Catalog {
         if change.is_full {
             self.services.clear();
         }
+
         for (name, service) in change.services {
             match service {
                 Some(service) => self.services.insert(name, service),
                 None => self.services.remove(&name),
             };
         }
+
         if let Some(nodes) = change.nodes {
             self.nodes = nodes;
         }

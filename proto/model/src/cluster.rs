@@ -99,6 +99,7 @@ mod tests {
             index,
         };
         let seen = at(1, 2, 50);
+
         let other = LogMismatch::OtherCluster { node: ClusterId(1), scheduler: ClusterId(9) };
         for (scheduler, verdict) in [
             (at(1, 2, 50), Ok(())),

@@ -92,6 +92,7 @@ impl CpuFeatures {
         self.flags.retain(|flag| {
             levels.iter().flat_map(|level| level.split(' ')).any(|kept| kept == flag)
         });
+
         if !self.has_fixed_xsave_area() {
             self.xsave_bytes = 0;
         }
@@ -110,14 +111,17 @@ impl CpuFeatures {
         if self.flags.is_empty() || target.flags.is_empty() {
             return Vec::new();
         }
+
         let gone = self.flags.difference(&target.flags).filter(|flag| self.is_user_visible(flag));
         let mut missing: Vec<String> = gone.cloned().collect();
+
         // With a smaller XSAVE area, the kernel can't restore the registers.
         let differs =
             self.xsave_bytes != target.xsave_bytes && self.xsave_bytes.min(target.xsave_bytes) > 0;
         if differs && (self.xsave_bytes > target.xsave_bytes || self.has_fixed_xsave_area()) {
             missing.push(format!("{} bytes of saved registers", self.xsave_bytes));
         }
+
         missing
     }
 

@@ -34,6 +34,7 @@ pub struct Event {
 /// and any log tail at the end.
 pub fn shorten(text: &mut String, max_bytes: usize) {
     const GAP: &str = " [...] ";
+
     if text.len() > max_bytes {
         let half = max_bytes.saturating_sub(GAP.len()) / 2;
         let from = (0..=half).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);

@@ -287,6 +287,7 @@ mod tests {
         for text in ["redis-0", "a-1-22", "x-4294967295", "db-0.shop-1"] {
             assert_eq!(text.parse::<TaskId>().unwrap().to_string(), text);
         }
+
         for text in [
             "redis",
             "redis-",
@@ -302,6 +303,7 @@ mod tests {
         ] {
             assert!(text.parse::<TaskId>().is_err(), "{text}");
         }
+
         assert_eq!("redis-0@7".parse::<InstanceId>().unwrap().to_string(), "redis-0@7");
         assert_eq!("db-0.default".parse::<TaskId>(), "db-0".parse());
         assert!("m-x".parse::<MigrationId>().is_err());
@@ -313,6 +315,7 @@ mod tests {
         for good in ["a", "a-b", "0", longest.as_str()] {
             assert!(is_label(good), "{good}");
         }
+
         let too_long = "a".repeat(NAME_MAX + 1);
         for bad in ["", "-a", "a-", "A", "a.b", "a/b", "ä", too_long.as_str()] {
             assert!(!is_label(bad), "{bad}");

@@ -115,6 +115,7 @@ impl Maintenance {
         use MaintenanceStep::{
             Command, Connections, Draining, Rebooting, Recovering, Returning, Waiting,
         };
+
         match self.step {
             Waiting => Some(Draining),
             Draining => Some(Connections),

@@ -133,6 +133,7 @@ impl MigrationPhase {
             Aborted, Cleaned, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested,
             Reserved, Restored, Resumed,
         };
+
         match self {
             Requested => matches!(to, Reserved | Aborted),
             Reserved => matches!(to, Prepared | Aborted),

@@ -104,6 +104,7 @@ impl TaskAssignment {
             if is_main { self.image.as_ref() } else { self.secondary_images.get(&container.name) };
         let template =
             Template { containers: vec![container.clone()], ..Template::clone(&self.template) };
+
         TaskAssignment {
             template: template.into(),
             image: image.cloned(),

@@ -127,6 +127,7 @@ mod tests {
             assert_eq!((qualify(name, seen_from).as_str(), of(full)), (full, namespace));
             assert_eq!(relative(full, seen_from), name);
         }
+
         assert_eq!(qualify("db.shop", "shop"), "db.shop");
         assert_eq!(
             [absolute("db", "shop"), absolute("db.shop", "shop")],

@@ -329,6 +329,7 @@ mod tests {
         {
             assert_eq!(release(text), is, "{text}");
         }
+
         for (target, source, older) in [
             ("4.1.1", "4.2", true),
             ("4.2", "4.2.1", false),

@@ -90,6 +90,7 @@ impl TryFrom<String> for NodeProbe {
             NodeProbe::Forwarding,
             NodeProbe::Catalog,
         ];
+
         let probe = match text.split_once(' ') {
             Some(("Link", network)) => network.parse().ok().map(NodeProbe::Link),
             Some(("SharedPath", path)) => Some(NodeProbe::SharedPath(path.into())),

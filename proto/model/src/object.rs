@@ -125,6 +125,7 @@ impl ObjectDefinition {
                 }
                 ObjectSpec::BackupSchedule(spec) => spec.check(&mut found.within("spec")),
             }
+
             let problem =
                 format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
             found.check(is_full_name(name), "metadata.name", problem);

@@ -219,9 +219,11 @@ mod tests {
         {
             assert_eq!(text.parse::<MemoryBytes>().unwrap().0, bytes, "{text}");
         }
+
         for bad in ["", "Mi", "64mi", "-1", "1 Gi", "99999999Ti"] {
             assert!(bad.parse::<MemoryBytes>().is_err(), "{bad}");
         }
+
         assert_eq!(MemoryBytes(3 << 29).to_string(), "1536Mi");
     }
 

@@ -51,6 +51,7 @@ impl Schedule {
         let zone = Tz::from_str(&policy.time_zone)
             .map_err(|_| ScheduleError::TimeZone { text: policy.time_zone.clone() })?;
         let schedule = Schedule { cron, zone };
+
         // Any start time works: a schedule that matches at all recurs within the years that the
         // search covers.
         schedule.next(0).ok_or_else(|| ScheduleError::Never { text: text.clone() })?;

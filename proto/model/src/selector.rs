@@ -113,6 +113,7 @@ pub(crate) fn contradiction<'a>(fixed: &Labels, selectors: &[&'a Selector]) -> O
             (None, None) => holds(None) || holds(Some(&",".into())),
         }
     };
+
     all().map(|rule| &rule.key).collect::<BTreeSet<_>>().into_iter().find(|key| !can_hold(key))
 }
 
@@ -129,10 +130,12 @@ impl Requirement {
         } else {
             (text.strip_prefix('!').unwrap_or(text), None, text.starts_with('!'))
         };
+
         let fine = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
         if key.is_empty() || !key.chars().all(fine) {
             return Err(SelectorError(text.into()));
         }
+
         Ok(Requirement { key: key.into(), values, is_negated })
     }
 

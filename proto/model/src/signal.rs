@@ -17,6 +17,7 @@ pub fn signal_number(text: &str) -> Option<i32> {
     if let Ok(number) = text.parse::<i32>() {
         return (1..=RTMAX).contains(&number).then_some(number);
     }
+
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let offset = |prefix| name.strip_prefix(prefix)?.parse::<u8>().ok().map(i32::from);
@@ -43,6 +44,7 @@ mod tests {
         ] {
             assert_eq!(signal_number(text), Some(number), "{text}");
         }
+
         for text in ["0", "65", "FOO", "RTMIN+31", "RTMAX-31", "RTMIN-1"] {
             assert_eq!(signal_number(text), None, "{text}");
         }

@@ -185,12 +185,14 @@ impl WorkloadSpec {
         for partners in [with, away_from] {
             *partners = partners.iter().map(|partner| partner.in_namespace(name)).collect();
         }
+
         for Container { env, files, .. } in &mut self.template.containers {
             let variables = env.iter_mut().filter_map(|variable| variable.source.as_mut());
             for source in variables.chain(files.iter_mut().map(|file| &mut file.source)) {
                 source.id.name = namespace::moved(&source.id.name, name);
             }
         }
+
         self
     }
 
@@ -200,6 +202,7 @@ impl WorkloadSpec {
         if !self.kind.is_job() {
             return self;
         }
+
         let job = self.job.get_or_insert_default();
         self.replicas = job.completions;
         let restart = &mut self.template.restart;
@@ -209,6 +212,7 @@ impl WorkloadSpec {
         if restart.mode == RestartMode::OnFailure {
             restart.retries.get_or_insert(RestartPolicy::DEFAULT_JOB_RETRIES);
         }
+
         self
     }
 
@@ -351,10 +355,12 @@ impl Template {
             tolerations: to.tolerations.clone(),
             ..self.clone()
         };
+
         for (container, to) in template.containers.iter_mut().zip(&to.containers) {
             container.resources = to.resources;
             container.ports.clone_from(&to.ports);
             container.lifecycle.pre_stop.clone_from(&to.lifecycle.pre_stop);
+
             for volume in &mut container.volumes {
                 let is_same = |to: &&VolumeMount| {
                     (&to.name, &to.mount_path) == (&volume.name, &volume.mount_path)
@@ -368,6 +374,7 @@ impl Template {
                 }
             }
         }
+
         template
     }
 
@@ -783,6 +790,7 @@ impl MigrationPolicy {
             MigrationMode::Never => MigrationMode::Never,
             mode => overrides.mode.unwrap_or(mode),
         };
+
         MigrationPolicy {
             mode,
             engine: overrides.engine.unwrap_or(self.engine),
@@ -951,6 +959,7 @@ mod tests {
             }]},
         });
         let mut newer = known.clone();
+
         for place in [
             "",
             "/migration",
@@ -966,6 +975,7 @@ mod tests {
         ] {
             newer.pointer_mut(place).unwrap()["unknown"] = json!({"of": "a newer version"});
         }
+
         let read = |spec| serde_json::from_value::<WorkloadSpec>(spec).unwrap();
         assert_eq!(read(newer), read(known));
     }

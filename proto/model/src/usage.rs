@@ -91,6 +91,7 @@ impl NodeUsage {
         };
         let cpu_millis = sum(|one| one.cpu_millis);
         let working_set_bytes = sum(|one| one.working_set_bytes);
+
         TaskUsage {
             cpu_millis,
             working_set_bytes,
@@ -131,6 +132,7 @@ impl UsageHistories {
                 self.tasks.entry(task.clone()).or_insert_with(|| UsageHistory::before(now_ms));
             history.record(*used, is_saturated, now_ms);
         }
+
         self.other.get_or_insert_with(|| UsageHistory::before(now_ms)).record(
             usage.other,
             false,
@@ -210,17 +212,20 @@ impl UsageHistory {
         let cores = factor * usage.cpu_millis as f32 / 1000.0;
         fill(&mut self.fine, FINE_SLOT_MS, self.at_ms..now_ms, cores);
         fill(&mut self.coarse, COARSE_SLOT_MS, self.at_ms..now_ms, cores);
+
         let elapsed_ms = now_ms.saturating_sub(self.at_ms);
         if self.last.unreclaimable_bytes > 0 {
             let grown = usage.unreclaimable_bytes.saturating_sub(self.last.unreclaimable_bytes);
             self.growth_bytes_per_s = grown.saturating_mul(1000) / elapsed_ms.max(1000);
         }
+
         if usage.working_set_bytes >= self.peak_bytes
             || now_ms.saturating_sub(self.peak_at_ms) > HISTORY_MS
         {
             self.peak_bytes = usage.working_set_bytes;
             self.peak_at_ms = now_ms;
         }
+
         (self.at_ms, self.span_ms, self.last) =
             (now_ms, (self.span_ms + elapsed_ms).min(HISTORY_MS), usage);
     }
@@ -317,6 +322,7 @@ mod tests {
             for now_ms in (1..=600_000 / interval_ms).map(|nth| nth * interval_ms) {
                 history.record(using(if now_ms <= 300_000 { 1000 } else { 3000 }), false, now_ms);
             }
+
             assert_eq!(newest(&history, 600_000), [3000, 3000, 3000, 1000, 2000]);
             assert_eq!(newest(&history, 600_001), [3000, 3000, 3000, 3000, 1000]);
             let copy = UsageHistory::from_slots(&history.slots(), history.span_ms, 0, 600_000);
@@ -330,10 +336,12 @@ mod tests {
         history.record(using(0), false, 300_000);
         history.record(using(3000), false, 310_000);
         assert_eq!(newest(&history, 310_000), [1000, 0, 100, 0, 50]);
+
         // Samples aren't aligned with the buckets.
         for (now_ms, cpu_millis) in [(401_000, 0), (411_000, 3000)] {
             history.record(using(cpu_millis), false, now_ms);
         }
+
         assert_eq!(newest(&history, 411_000)[..2], [1000, 0]);
     }
 

@@ -166,13 +166,16 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
         let is_valid = is_full_name(name) && namespace::short(name).len() <= 52;
         found.check(is_valid, "metadata.name", format_args!("invalid name {name:?}: {rule}"));
         check_labels(&mut found.within("metadata.labels"), labels);
+
         let problem = format_args!("{} exceeds the maximum of {REPLICAS_MAX}", spec.replicas);
         found.check(spec.replicas <= REPLICAS_MAX, "spec.replicas", problem);
         check_policy(&mut found.within("spec.migration"), &spec.migration);
+
         if let Some(policy) = spec.checkpoint {
             found.check_duration("spec.checkpoint.interval", policy.interval, SECOND..=30 * DAY);
             found.check_range("spec.checkpoint.keep", policy.keep, 1..=CHECKPOINTS_MAX);
         }
+
         check_update(&mut found.within("spec.update"), spec.update);
         check_hosts(&mut found.within("spec.hostAliases"), spec);
         check_floating_ip(found, spec);
@@ -180,6 +183,7 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
         kinds::check_kind(&mut found.within("spec"), spec);
         placement::check_placement(&mut found.within("spec"), name, spec);
         check_template(found, &spec.template);
+
         let is_confined = !is_valid || spec.clone().in_namespace(namespace::of(name)) == *spec;
         found.check(
             is_confined,
@@ -199,6 +203,7 @@ fn check_hosts(found: &mut Violations<'_>, spec: &WorkloadSpec) {
             name,
             format_args!("invalid host name {name:?}: use a-z, 0-9, '-', '_' and '.'"),
         );
+
         let is_known = meaning.parse::<WorkloadName>().is_ok()
             || meaning.parse::<std::net::Ipv4Addr>().is_ok();
         found.check(
@@ -216,11 +221,13 @@ fn check_floating_ip(found: &mut Violations<'_>, spec: &WorkloadSpec) {
         "spec.floatingIP",
         "is only for the type `service`",
     );
+
     let has_several = spec.replicas > 1
         || spec.autoscaling.is_some()
         || spec.update.order == UpdateOrder::StartFirst;
     let problem = "one address can't serve several tasks; use `auto`, or one replica without \
                    `startFirst` and `autoscaling`";
+
     found.check(
         !(has_several && matches!(request, FloatingIpRequest::Address(_))),
         "spec.floatingIP",
@@ -232,6 +239,7 @@ fn check_update(found: &mut Violations<'_>, policy: UpdatePolicy) {
     found.check_range("parallelism", policy.parallelism, 1..=REPLICAS_MAX);
     found.check_duration("minReady", policy.min_ready, Duration::ZERO..=HOUR);
     found.check_duration("progressDeadline", policy.progress_deadline, SECOND..=DAY);
+
     let problem = format_args!(
         "must be less than progressDeadline ({})",
         format_duration(policy.progress_deadline)
@@ -248,9 +256,11 @@ fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
     let limit = policy.timeout.unwrap_or(MigrationPolicy::STALL_TIMEOUT);
     found.check_duration("timeout", limit, SECOND..=DAY);
     found.check_duration("downtimeBudget", policy.downtime_budget, Duration::from_millis(1)..=HOUR);
+
     let [budget, timeout] = [policy.downtime_budget, limit].map(format_duration);
     let problem = format_args!("{budget} must be less than the timeout ({timeout})");
     found.check(policy.downtime_budget < limit, "downtimeBudget", problem);
+
     if let Some(limit) = policy.max_downtime {
         found.check_duration("maxDowntime", limit, Duration::from_millis(1)..=DAY);
         let problem = format_args!(
@@ -259,6 +269,7 @@ fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
         );
         found.check(limit >= policy.downtime_budget, "maxDowntime", problem);
     }
+
     if let Some(bandwidth) = policy.bandwidth.filter(|bandwidth| bandwidth.0 < BANDWIDTH_MIN) {
         found.add("bandwidth", format!("{bandwidth} per second is too low: must be at least 1Mi"));
     }
@@ -272,6 +283,7 @@ fn check_template(root: &mut Violations<'_>, template: &Template) {
         template.termination_grace_period,
         Duration::ZERO..=HOUR,
     );
+
     let restart = &template.restart;
     let least = Duration::from_millis(10);
     found.check_duration("restart.backoff", restart.backoff, least..=HOUR);
@@ -280,12 +292,14 @@ fn check_template(root: &mut Violations<'_>, template: &Template) {
         restart.backoff_max,
         restart.backoff.max(least)..=HOUR,
     );
+
     if let Some(signal) = &template.stop_signal {
         let problem = format_args!(
             "invalid signal {signal:?}: use SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64"
         );
         found.check(signal_number(signal).is_some(), "stopSignal", problem);
     }
+
     check_labels(&mut found.within("nodeSelector"), &template.node_selector);
     for (i, container) in template.containers.iter().enumerate() {
         check_container(&mut root.within(template.container_path(i)), container);
@@ -300,22 +314,26 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
         "image",
         format_args!("invalid image reference {image:?}: expected name:tag"),
     );
+
     for (field, texts) in [("command", &container.command), ("args", &container.args)] {
         for (i, text) in texts.iter().enumerate() {
             found.check(!text.contains('\0'), format_args!("{field}[{i}]"), "contains a NUL byte");
         }
     }
+
     found.check(
         !container.command.first().is_some_and(String::is_empty),
         "command[0]",
         "must not be empty",
     );
+
     check_env(found, container);
     check_ports(found, container);
     if let Some(dir) = &container.working_dir {
         let is_absolute = dir.starts_with('/') && !dir.contains('\0');
         found.check(is_absolute, "workingDir", format_args!("{dir:?} is not an absolute path"));
     }
+
     if let Some(name) = &container.hostname {
         let is_valid = name.len() <= 63
             && name.split('.').all(|part| !part.is_empty() && part.bytes().all(is_label_byte));
@@ -327,6 +345,7 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
             ),
         );
     }
+
     check_resources(&mut found.within("resources"), container);
     for (i, volume) in container.volumes.iter().enumerate() {
         check_volume(
@@ -335,9 +354,11 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
             &container.volumes[..i],
         );
     }
+
     check_host_paths(found, container);
     health::check_health(found, container);
     sandbox::check_sandbox(found, container);
+
     secrets::check_sources(found, container);
 }
 
@@ -353,30 +374,35 @@ fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, before: &[Volu
         "name",
         format_args!("{name:?} is listed twice"),
     );
+
     found.check_mount_path("mountPath", mount_path);
     found.check_range("size", *size, VOLUME_SIZES);
     let problem =
         format_args!("{replicas} is out of range: use 1, or 2 to keep a replica on another node");
     found.check((1..=2).contains(replicas), "replicas", problem);
     found.check_duration("replicationInterval", *replication_interval, 5 * SECOND..=DAY);
+
     if let Some(max_lag) = max_lag {
         found.check(
             *replicas > 1,
             "maxLag",
             "applies only to replicated volumes: set `replicas: 2`",
         );
+
         let problem = format_args!(
             "must be longer than replicationInterval ({})",
             format_duration(*replication_interval)
         );
         found.check(max_lag > replication_interval, "maxLag", problem);
     }
+
     let problem = format_args!("must be greater than 0 and at most the volume's size ({size})");
     found.check(
         volume.reserve.is_none_or(|reserve| (1..=size.0).contains(&reserve.0)),
         "reserve",
         problem,
     );
+
     if let Some(other) = before.iter().find(|other| paths_overlap(&other.mount_path, mount_path)) {
         found.add("mountPath", format!("overlaps with the mount at {:?}", other.mount_path));
     }
@@ -402,11 +428,13 @@ fn mount_path_problem(path: &str) -> Option<String> {
     let Some(below) = path.strip_prefix('/') else {
         return Some(format!("{path:?} is not an absolute path"));
     };
+
     if below.split('/').any(|part| matches!(part, "" | "." | "..") || part.contains('\0')) {
         return Some(format!(
             "invalid path {path:?}: must be below / and have no empty, '.' or '..' components"
         ));
     }
+
     let reserved = RESERVED_PATHS.iter().find(|reserved| paths_overlap(reserved, path));
     reserved.map(|reserved| {
         format!("invalid path {path:?}: {reserved} is reserved by the container runtime")
@@ -450,6 +478,7 @@ fn check_ports(found: &mut Violations<'_>, container: &Container) {
                 format_args!("{number} is listed twice"),
             );
         }
+
         if !port.name.is_empty() {
             found.check_name(&port.name);
         }
@@ -460,6 +489,7 @@ fn check_resources(found: &mut Violations<'_>, container: &Container) {
     let resources = &container.resources;
     check_quantities(&mut found.within("requests"), resources.requests);
     check_quantities(&mut found.within("limits"), resources.limits);
+
     let asked = ResourceAmounts::from(resources.requests);
     let most = ResourceAmounts::from(resources.limits);
     for (name, asked, most) in [
@@ -495,6 +525,7 @@ pub fn label_violations(labels: &Labels) -> Vec<Violation> {
 
 pub(crate) fn check_labels(found: &mut Violations<'_>, labels: &Labels) {
     const CHARACTERS: &str = "63 characters of a-z, A-Z, 0-9, '-', '_' and '.'";
+
     for (key, value) in labels {
         let problem =
             format_args!("label name must be 1 to {CHARACTERS}, after an optional prefix and '/'");
@@ -696,6 +727,7 @@ mod tests {
                 Box::new(|v| v["template"]["terminationGracePeriod"] = "2days".into()),
             ),
         ];
+
         check(table);
     }
 

@@ -311,6 +311,7 @@ mod tests {
         for text in ["db-0/data", "db-0/data.1", "a-b-22/x", "db-0.shop/data.1"] {
             assert_eq!(text.parse::<VolumeId>().unwrap().to_string(), text);
         }
+
         for text in [
             "db-0",
             "db/data",
@@ -352,6 +353,7 @@ mod tests {
             ("db-0.data.17@m-7", "db-0.data.17@m-8")
         );
         assert_eq!(moved.as_str().parse(), Ok(moved.clone()));
+
         for text in ["", "..", ".x", "a/b", "a\0", "ä", &"a".repeat(256)] {
             assert!(text.parse::<VolumeDir>().is_err(), "{text}");
         }

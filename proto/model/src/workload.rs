@@ -99,6 +99,7 @@ impl Workload {
         if self.deleting {
             return 0;
         }
+
         match self.spec.kind {
             WorkloadKind::Service => self.spec.replicas.saturating_add(self.surge()),
             WorkloadKind::Daemon => u32::try_from(self.daemon_slots.len()).unwrap_or(u32::MAX),
@@ -119,6 +120,7 @@ impl Workload {
                     .filter(|_| spec.replicas > 0)
                     .map_or(0, |policy| policy.max_replicas);
                 let replicas = spec.replicas.max(autoscaled);
+
                 let surge = if spec.update.order == UpdateOrder::StartFirst {
                     spec.update.parallelism
                 } else {

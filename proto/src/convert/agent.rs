@@ -73,6 +73,7 @@ impl TryFrom<internal::TaskAssignment> for TaskAssignment {
         if template.containers.is_empty() {
             return Err(ValidationError::field("template.containers", "must not be empty"));
         }
+
         let images =
             t.secondary_images.into_iter().map(|(name, image)| Ok((name, image.try_into()?)));
         Ok(TaskAssignment {
@@ -180,6 +181,7 @@ fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> intern
             let to = to.to_string();
             let replica_dir = replica_dir.into();
             let group = group.into();
+
             Action::Send(internal::SendReplica {
                 node,
                 to,
@@ -195,6 +197,7 @@ fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> intern
             Action::Keep(internal::KeepReplica { from: from.into(), size_bytes })
         }
     };
+
     internal::VolumeAction { dir: dir.into(), action: Some(assignment) }
 }
 
@@ -220,6 +223,7 @@ fn volume_action_from_wire(
             size_bytes: keep.size_bytes,
         },
     };
+
     Ok((parsed(&message.dir, "volumes.dir")?, assignment))
 }
 
@@ -307,6 +311,7 @@ impl TryFrom<internal::Assignment> for Assignment {
             .workloads
             .iter()
             .map(|(name, json)| Ok((parsed(name, "workloads")?, from_json(json, "workloads")?)));
+
         Ok(Assignment {
             generation: a.generation,
             position: a.position.map(Into::into),
@@ -370,6 +375,7 @@ impl From<AssignmentDiff> for internal::AssignmentDiff {
         let (images, removed_images) = split(d.images);
         let (checkpoints, removed_checkpoints) = split(d.checkpoints);
         let (volumes, removed_volumes) = split(d.volumes);
+
         let (workloads, removed_workloads) = split(d.workloads);
         internal::AssignmentDiff {
             base: d.base,
@@ -417,6 +423,7 @@ impl TryFrom<internal::AssignmentDiff> for AssignmentDiff {
             workloads: d.workloads,
             node: d.node,
         })?;
+
         Ok(AssignmentDiff {
             base: d.base,
             generation: changed.generation,
@@ -507,6 +514,7 @@ impl TryFrom<wire::ContainerStatus> for ContainerStatus {
         if !dray_model::ids::is_label(&c.name) {
             return Err(ValidationError::field("containers", "contains an invalid container name"));
         }
+
         Ok(ContainerStatus {
             name: c.name,
             running: c.running,
@@ -519,6 +527,7 @@ impl TryFrom<wire::ContainerStatus> for ContainerStatus {
 impl From<ReplicaReport> for internal::ReplicaReport {
     fn from(r: ReplicaReport) -> Self {
         use internal::replica_report::Outcome;
+
         let (outcome, idle_generation) = match r.outcome {
             ReplicationOutcome::Stored { at_ms, idle_generation } => {
                 (Outcome::AtMs(at_ms), idle_generation)
@@ -534,6 +543,7 @@ impl TryFrom<internal::ReplicaReport> for ReplicaReport {
     type Error = ValidationError;
     fn try_from(r: internal::ReplicaReport) -> Result<Self, ValidationError> {
         use internal::replica_report::Outcome;
+
         let outcome = match required(r.outcome, "replicas.outcome")? {
             Outcome::AtMs(at_ms) => {
                 ReplicationOutcome::Stored { at_ms, idle_generation: r.idle_generation }
@@ -563,6 +573,7 @@ impl TryFrom<internal::ImageReport> for ImageReport {
                 "contains an invalid image reference or digest",
             ));
         }
+
         let internal::ImageReport { reference, digest, size_bytes, removed } = r;
         Ok(ImageReport { reference, digest, size_bytes, removed })
     }

@@ -79,6 +79,7 @@ impl From<CheckpointAssignment> for internal::CheckpointAssignment {
             }
             CheckpointAction::Keep { file } => WireAction::Keep(file.into()),
         };
+
         internal::CheckpointAssignment {
             checkpoint: c.checkpoint.into(),
             subject: to_json(&c.subject),
@@ -101,6 +102,7 @@ impl TryFrom<internal::CheckpointAssignment> for CheckpointAssignment {
             },
             WireAction::Keep(file) => CheckpointAction::Keep { file: file.into() },
         };
+
         Ok(CheckpointAssignment {
             checkpoint: parsed(&c.checkpoint, "checkpoint")?,
             subject: subject_from_json(&c.subject)?,

@@ -46,6 +46,7 @@ impl From<EndpointUpdate> for internal::EndpointUpdateResponse {
         });
         let catalog = update.catalog.map(Into::into);
         let position = update.position.map(Into::into);
+
         internal::EndpointUpdateResponse {
             index: update.index,
             position,
@@ -77,6 +78,7 @@ impl From<CatalogChange> for internal::CatalogChange {
             .services
             .into_iter()
             .filter_map(|(name, service)| Some(service_to_wire(name, service?)));
+
         let node = |(underlay, CatalogNode { ip, public_key, mtu }): (Ipv4Addr, CatalogNode)| {
             internal::CatalogNode {
                 underlay_ip: underlay.to_string(),
@@ -88,6 +90,7 @@ impl From<CatalogChange> for internal::CatalogChange {
         let nodes = change
             .nodes
             .map(|all| internal::NodeAddresses { nodes: all.into_iter().map(node).collect() });
+
         internal::CatalogChange {
             full: change.is_full,
             has_more: change.has_more,
@@ -110,6 +113,7 @@ fn service_to_wire(name: WorkloadName, service: Service) -> internal::Service {
                 floating_ip: floating_ip.map(|address| address.to_string()).unwrap_or_default(),
             }
         };
+
     internal::Service {
         name: name.into(),
         address: service.address.map(|address| address.to_string()).unwrap_or_default(),
@@ -126,9 +130,11 @@ impl TryFrom<internal::CatalogChange> for CatalogChange {
         for service in change.services {
             services.insert(parsed(&service.name, "catalog.name")?, Some(service.try_into()?));
         }
+
         for name in &change.removed {
             services.insert(parsed(name, "catalog.removed")?, None);
         }
+
         let node = |node: internal::CatalogNode| {
             let ip = parsed(&node.ip, "catalog.nodes.ip")?;
             let known = CatalogNode { ip, public_key: node.public_key, mtu: node.mtu };
@@ -137,6 +143,7 @@ impl TryFrom<internal::CatalogChange> for CatalogChange {
         let nodes = change
             .nodes
             .map(|all| all.nodes.into_iter().map(node).collect::<Result<_, ValidationError>>());
+
         Ok(CatalogChange {
             is_full: change.full,
             has_more: change.has_more,
@@ -163,6 +170,7 @@ impl TryFrom<internal::Service> for Service {
                 },
             ))
         };
+
         Ok(Service {
             address: optional(&service.address, "catalog.address")?,
             tasks: service.tasks.iter().map(task).collect::<Result<_, ValidationError>>()?,
@@ -191,6 +199,7 @@ impl TryFrom<internal::ServicePort> for Port {
         let number = |port| {
             u16::try_from(port).map_err(|_| ValidationError::field(field, "has an invalid port"))
         };
+
         Ok(Port {
             name: port.name,
             port: number(port.port)?,
@@ -238,6 +247,7 @@ mod tests {
         };
         let services =
             [("shop".parse().unwrap(), Some(service)), ("old".parse().unwrap(), None)].into();
+
         let known = CatalogNode { ip: gone, public_key: "key".into(), mtu: 1450 };
         let catalog = CatalogChange {
             is_full: true,
@@ -245,22 +255,26 @@ mod tests {
             services,
             nodes: Some([(node, known)].into()),
         };
+
         let position = Some(dray_model::LogPosition {
             cluster: dray_model::ClusterId(1),
             generation: 2,
             leadership: 3,
             index: 4,
         });
+
         let update = EndpointUpdate {
             index: 7,
             position,
             nodes: [(task, Some(node)), (gone, None)].into(),
             catalog: Some(catalog),
         };
+
         assert_eq!(
             EndpointUpdate::try_from(internal::EndpointUpdateResponse::from(update.clone())),
             Ok(update)
         );
+
         let subscription = EndpointSubscription {
             subscribe: [task].into(),
             unsubscribe: [gone].into(),
@@ -268,12 +282,14 @@ mod tests {
             allow_stale: true,
             catalog: true,
         };
+
         assert_eq!(
             EndpointSubscription::try_from(internal::EndpointSubscriptionRequest::from(
                 subscription.clone()
             )),
             Ok(subscription)
         );
+
         let wrong = internal::EndpointSubscriptionRequest {
             subscribe: vec!["redis-0".into()],
             ..Default::default()

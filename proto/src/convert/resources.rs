@@ -141,6 +141,7 @@ impl TryFrom<internal::Hello> for (NodeName, NodeInfo) {
             underlay_ip: parsed(&hello.underlay_ip, "underlay_ip")?,
             capabilities: hello.capabilities.unwrap_or_default().into(),
         };
+
         // Reported usage is clamped to the capacity, so the capacity must be bounded, too.
         if info.capacity.cpu_millis > 16 * CPU_MAX || info.capacity.memory_bytes > MEMORY_MAX {
             return Err(ValidationError::field(
@@ -148,6 +149,7 @@ impl TryFrom<internal::Hello> for (NodeName, NodeInfo) {
                 "exceeds the maximum supported node size",
             ));
         }
+
         Ok((parsed(&hello.name, "name")?, info))
     }
 }
@@ -165,6 +167,7 @@ mod tests {
             underlay_ip: "192.0.2.1".into(),
             ..Default::default()
         };
+
         assert_eq!(
             [64_000, u64::MAX].map(|cpu| <(NodeName, NodeInfo)>::try_from(hello(cpu)).is_ok()),
             [true, false]

@@ -71,11 +71,13 @@ impl Admission {
         {
             self.is_trusted = false;
         }
+
         if has_leader {
             let since_ms = self.leader_known_ms.map_or(now_ms, |(since_ms, _)| since_ms);
             self.leader_known_ms = Some((since_ms, now_ms));
             self.is_trusted |= now_ms - since_ms >= self.lease_ms;
         }
+
         // A process that starts without data can't have an old backup.
         self.is_trusted |= state.identity().cluster().is_none();
     }
@@ -179,6 +181,7 @@ mod tests {
         assert!(admission.is_open(&state, 3), "a short gap");
         observe(&mut admission, false, 1_600..2_200);
         observe(&mut admission, true, 2_200..2_300);
+
         assert!(!admission.is_open(&state, 4), "a long gap");
     }
 }

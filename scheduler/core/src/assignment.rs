@@ -57,6 +57,7 @@ pub fn assignment_with(
     let names: BTreeSet<_> = ids.map(|id| &id.workload).collect();
     let workloads =
         names.into_iter().filter_map(|name| Some((name.clone(), state.settings_of(name)?)));
+
     Assignment {
         generation: state.applied(),
         position: state.identity().position(),
@@ -115,6 +116,7 @@ fn task_assignment(
     let image_of = |other: &Container| {
         Some((other.name.clone(), image_assignment(state, node, state.image(&other.image)?)))
     };
+
     Some(TaskAssignment {
         task: task.id.clone(),
         epoch,
@@ -157,6 +159,7 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> 
         if let Some(base) = volume.base_on(node) {
             return Some((base.dir.clone(), VolumeAction::Base));
         }
+
         if let Some(retired) =
             volume.retired_replica.as_ref().filter(|retired| retired.node == *node)
         {
@@ -169,10 +172,12 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> 
             let size_bytes = volume.size_bytes;
             return Some((copy.dir.clone(), VolumeAction::Keep { from, size_bytes }));
         }
+
         let to = state.node(&copy.node).filter(|_| volume.node == *node)?.info.peer_address;
         let group = VolumeGroup::of(state, volume);
         // A volume group is only sent as a whole, and an in-sync replica needs no update.
         group.replica_node().filter(|_| !group.is_in_sync())?;
+
         let every = group.policy().unwrap_or_default().interval;
         // An empty image must never overwrite a replica.
         let is_unused = !volume.used && volume.replicas().all(|replica| replica.at_ms.is_none());
@@ -186,8 +191,10 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> 
             idle: group.is_idle(),
             unused_size_bytes: (is_unused && group.is_idle()).then_some(volume.size_bytes),
         };
+
         Some((volume.dir.clone(), assignment))
     });
+
     discarded.chain(copied).collect()
 }
 
@@ -217,6 +224,7 @@ fn side(migration: &Migration, node: &NodeName) -> Option<Side> {
         MigrationPhase::Filled => (true, false),
         MigrationPhase::Cleaned | MigrationPhase::Aborted => (false, false),
     };
+
     if source && migration.source == *node {
         Some(Side::Source)
     } else if target && migration.target == *node {
@@ -239,9 +247,11 @@ fn migration_assignment(
     let task = state.task(&migration.task)?;
     let peer = state.node(peer)?;
     let spec = &state.workload(&task.id.workload)?.spec;
+
     let incoming = Task { desired: DesiredState::Run, restore: None, ..task.clone() };
     let incoming =
         task_assignment(state, node, &incoming, migration.epoch.next(), spec.node_loss())?;
+
     // Until the commit, the volumes belong to the source, and the target updates its copies.
     let copy = |volume: &Volume| {
         Some(VolumeAssignment {
@@ -249,11 +259,13 @@ fn migration_assignment(
             ..volume_assignment(volume)
         })
     };
+
     let volumes = if migration.is_undecided() {
         state.carried_volumes(&task.id).filter_map(copy).collect()
     } else {
         incoming.volumes
     };
+
     Some(MigrationAssignment {
         migration: migration.id,
         side,
@@ -300,6 +312,7 @@ fn peers(state: &State, here: &NodeName) -> BTreeMap<NodeName, PeerNode> {
         underlay_ip: node.info.underlay_ip,
         overlay_ip: node.overlay_ip,
     };
+
     let members = state.witnesses().current().filter_map(|name| state.node(name));
     let others = members.filter(|node| node.name != *here);
     others.map(|node| (node.name.clone(), peer(node))).collect()
@@ -320,6 +333,7 @@ fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
     let (needed, surplus): (Vec<&Image>, Vec<&Image>) =
         state.images().values().partition(is_needed);
     let kept = needed.into_iter().filter(|image| state.image_keepers(image).contains(node));
+
     let dropped = surplus.into_iter().filter(|image| image.holders.contains(node));
     let held = used.chain(kept).map(|image| image_assignment(state, node, image));
     let dropped = dropped

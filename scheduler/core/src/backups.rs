@@ -85,6 +85,7 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
     else {
         return Vec::new();
     };
+
     let mut tasks: BTreeMap<&TaskId, BTreeMap<String, u64>> = BTreeMap::new();
     let none = Labels::new();
     for volume in state
@@ -100,6 +101,7 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
                 .insert(volume.id.to_string(), volume.created_ms);
         }
     }
+
     let values = state.secret(&secret).map(|secret| &secret.values);
     let common = digest_of(&(&definition.name, object.created_ms, spec, values));
     let has_existed = object
@@ -107,6 +109,7 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
         .values()
         .filter_map(StatusEntry::as_backup)
         .any(|last| last.repository == spec.repository);
+
     let backup = |(task, volumes): (&TaskId, BTreeMap<String, u64>)| Backup {
         schedule: definition.key(),
         spec: spec.clone(),
@@ -127,6 +130,7 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
             .cloned()
             .unwrap_or_default(),
     };
+
     tasks.into_iter().map(backup).collect()
 }
 
@@ -143,6 +147,7 @@ pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -
     let mut due: Vec<&Backup> =
         active.iter().filter(|backup| backup.due_ms(now_ms) <= now_ms).collect();
     due.sort_by_key(|backup| backup.last.attempt_ms);
+
     let mut busy = running.to_vec();
     for backup in due {
         let neighbors =
@@ -152,6 +157,7 @@ pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -
             busy.push(backup);
         }
     }
+
     busy.split_off(running.len())
 }
 
@@ -162,11 +168,13 @@ pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op
     let task = backup.task.to_string();
     let selected = of_schedule(state, object);
     selected.iter().find(|current| current.inputs == backup.inputs)?;
+
     let mut entries: BTreeMap<_, _> =
         object.status.keys().map(|task| (task.clone(), None)).collect();
     for current in selected {
         entries.remove(&current.task.to_string());
     }
+
     let event = match (&backup.last.error, &result.error) {
         (Some(_), Some(_)) if backup.last.inputs == backup.inputs => None,
         (_, Some(error)) => {
@@ -177,6 +185,7 @@ pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op
         }
         (None, None) => None,
     };
+
     entries.insert(task, Some(StatusEntry::Backup(result)));
     let update = StatusUpdate {
         key: backup.schedule.clone(),
@@ -254,6 +263,7 @@ mod tests {
             ..fine.clone()
         };
         let changed = Backup { inputs: 2, ..failed.clone() };
+
         for (backup, minute, is_due, reason) in [
             (&fine, 159, false, "BackedUp"),
             (&fine, 160, true, "BackedUp"),
@@ -269,6 +279,7 @@ mod tests {
                 (!to_start(all, &[], now_ms).is_empty(), condition(&fine.spec, all, now_ms).reason);
             assert_eq!(found, (is_due, reason), "minute {minute}");
         }
+
         assert_eq!(condition(&fine.spec, &[], 0).reason, "NoVolumes");
     }
 
@@ -312,6 +323,7 @@ mod tests {
             ObjectDefinition { name: "hourly".into(), labels: Labels::new(), spec }.into(),
         );
         assert!(matches!(run(&mut state, put.clone()), Err(Refusal::Invalid { .. })));
+
         let (values, deferred, project) = Default::default();
         let write =
             SecretWrite { id: id.clone(), values, mode: PutMode::Create, deferred, project };

@@ -39,11 +39,13 @@ pub(crate) fn desired_holders(state: &State) -> BTreeMap<&CheckpointName, BTreeS
         Some((state.checkpoint(checkpoint)?, std::slice::from_ref(task.node.as_ref()?)))
     });
     let mut wanted: BTreeMap<&CheckpointName, BTreeSet<&NodeName>> = BTreeMap::new();
+
     for (first, nodes) in shares.chain(restored) {
         for one in chain(state, first) {
             wanted.entry(&one.name).or_default().extend(nodes);
         }
     }
+
     wanted
 }
 
@@ -84,6 +86,7 @@ pub fn restorable<'a>(state: &'a State, name: &CheckpointName) -> Result<&'a Che
             why: why_not_ready(checkpoint),
         });
     }
+
     match chain(state, checkpoint).find(|one| !has_holder(state, one)) {
         Some(missing) => {
             Err(Refusal::CheckpointUnavailable { name: name.clone(), nodes: holders(missing) })
@@ -150,6 +153,7 @@ pub(crate) fn start_source<'a>(
         };
         return StartSource::ImageFallback { why };
     }
+
     let lost = task.node.is_some() && task.observed.phase != TaskPhase::Stopped;
     match workload.spec.node_loss() {
         NodeLossPolicy::Restore if lost && task.desired == DesiredState::Run => {
@@ -190,6 +194,7 @@ pub(crate) fn after_reboot<'a>(state: &'a State, task: &Task) -> Option<&'a Chec
     if !was_cut_off || !goes_back || state.is_fenced(task) {
         return None;
     }
+
     newest(state, task, workload).checkpoint()
 }
 

@@ -29,6 +29,7 @@ pub fn of_migration(migration: &Migration) -> Vec<Condition> {
             Condition::failed(SUCCEEDED, "Aborted", why),
         ];
     }
+
     if migration.is_finished() {
         let message = format!("{task} migrated to {target}");
         return vec![
@@ -36,6 +37,7 @@ pub fn of_migration(migration: &Migration) -> Vec<Condition> {
             Condition::met(SUCCEEDED, "Migrated", message),
         ];
     }
+
     let reason = if *phase == MigrationPhase::Requested { "Queued" } else { "Migrating" };
     let message = format!("migrating {task} to {target}");
     vec![

@@ -107,16 +107,19 @@ impl RaftReplica {
         let state = codec::decode_state(&snapshot.data)?;
         check_version(&config, state.cluster_version())?;
         check_config(&config, &state)?;
+
         let entries: Result<Vec<Entry>, _> =
             stored.entries.iter().map(|e| decode("entry", e)).collect();
         let hard_state =
             stored.hard_state.as_deref().map(|bytes| decode("hard state", bytes)).transpose()?;
         let mut log = MemoryLog::new(snapshot);
         log.recover(entries?, hard_state);
+
         let raft = raft_config(&config, log.snapshot_index());
         raft.validate()?;
         let mut raw = RawNode::new(&raft, log, logger)?;
         enforce_timeout(&mut raw, config.seed);
+
         let proposals = BTreeMap::new();
         let confirmed = Vec::new();
         let reads = Vec::new();
@@ -248,9 +251,11 @@ impl RaftReplica {
             // Fails only if too many proposals are pending; the next entry then restarts the count.
             drop(self.append(&Command::new(self.state.clock_ms(), Op::TakeSnapshot)));
         }
+
         if self.is_active_leader() {
             self.promote_learner();
         }
+
         enforce_timeout(&mut self.raw, self.config.seed);
     }
 
@@ -264,6 +269,7 @@ impl RaftReplica {
         if self.cluster() != Some(theirs) {
             return Err(StepError::OtherCluster { theirs, own: self.cluster() });
         }
+
         let message = Message::decode(bytes)?;
         if message.to != self.config.id {
             return Err(StepError::Misdirected { to: message.to });
@@ -271,6 +277,7 @@ impl RaftReplica {
         if self.state.members().removed().contains(&message.from) {
             return Err(StepError::Removed { from: message.from });
         }
+
         // Reject proposals and reads forwarded by a follower, because they would never get a
         // response.
         if matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex) {
@@ -279,6 +286,7 @@ impl RaftReplica {
         if !self.is_continuous(&header, &message) {
             return Ok(());
         }
+
         let stepped = self.raw.step(message);
         enforce_timeout(&mut self.raw, self.config.seed);
         Ok(stepped?)
@@ -292,12 +300,14 @@ impl RaftReplica {
             term: self.term(),
             last_index: self.last_entry().1,
         };
+
         match continuity::check_message(own, header, message) {
             Verdict::Step => return self.fatal.is_none(),
             Verdict::Ignore => {}
             Verdict::Dispute => drop(self.disputed.insert(message.from, header.sender)),
             Verdict::Stop(fatal) => self.fatal = Some(fatal),
         }
+
         false
     }
 
@@ -313,10 +323,12 @@ impl RaftReplica {
         if needs > current {
             return Err(SubmitError::VersionTooLow { needs, current });
         }
+
         let before = self.raw.raft.raft_log.last_index();
         self.append(command)?;
         let index = before + 1;
         debug_assert_eq!(self.raw.raft.raft_log.last_index(), index, "one proposal, one entry");
+
         let ticket = self.ticket();
         self.proposals.insert(index, (self.raw.raft.term, ticket));
         Ok(ticket)
@@ -328,6 +340,7 @@ impl RaftReplica {
         if self.raw.raft.lead_transferee.is_some() {
             return Err(SubmitError::NotReady);
         }
+
         let leadership = mix(self.config.nonce ^ mix(self.term())).to_be_bytes().to_vec();
         let bytes = codec::encode_command(command)?;
         let proposed = if let Op::ChangeMembership(change) = &command.op {
@@ -339,6 +352,7 @@ impl RaftReplica {
         } else {
             self.raw.propose(leadership, bytes)
         };
+
         proposed.map_err(|_| SubmitError::Busy)
     }
 
@@ -412,18 +426,22 @@ impl RaftReplica {
         if !ready.snapshot().is_empty() {
             self.restore(ready.snapshot().clone(), effects)?;
         }
+
         for entry in ready.take_committed_entries().iter() {
             self.apply_entry(entry, effects)?;
         }
+
         self.raw.mut_store().append(ready.entries());
         effects.persist.entries = ready.entries().iter().map(log_entry).collect();
         if let Some(hard_state) = ready.hs() {
             self.raw.mut_store().set_hard_state(hard_state.clone());
         }
+
         // A new commit index alone isn't worth an fsync: it is learned again after a restart.
         if ready.must_sync() {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
+
         effects.messages = self.envelopes(ready.take_persisted_messages());
         self.confirmed.extend(ready.take_read_states().iter().filter_map(|read| {
             let number = u64::from_be_bytes(read.request_ctx.as_slice().try_into().ok()?);
@@ -434,18 +452,22 @@ impl RaftReplica {
         if let Some(commit) = light.commit_index() {
             self.raw.mut_store().set_commit(commit);
         }
+
         effects.messages.extend(self.envelopes(light.take_messages()));
         for entry in light.take_committed_entries().iter() {
             self.apply_entry(entry, effects)?;
         }
+
         // A removed scheduler may be gone after a restart, so the commit of its removal must not
         // need its vote.
         if self.reconfigure()? {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
+
         self.raw.advance_apply();
         self.propose_comparison();
         enforce_timeout(&mut self.raw, self.config.seed);
+
         Ok(())
     }
 
@@ -464,10 +486,12 @@ impl RaftReplica {
             if let Op::RaiseClusterVersion { to } = command.op {
                 check_version(&self.config, to)?;
             }
+
             let outcome = apply(&mut self.state, index, &command);
             if let Op::ChangeMembership(change) = &command.op {
                 self.conf_changes.push(membership::conf_change(self.state.members(), change.id()));
             }
+
             let changes = outcome.changes;
             let affected = outcome.affected;
             effects.applied.push(AppliedEntry {
@@ -476,6 +500,7 @@ impl RaftReplica {
                 changes,
                 affected,
             });
+
             self.respond(entry, outcome.result, effects);
         }
 
@@ -485,6 +510,7 @@ impl RaftReplica {
             self.uncompacted_bytes = 0;
             effects.draft = Some(self.draft());
         }
+
         Ok(())
     }
 
@@ -516,11 +542,13 @@ impl RaftReplica {
         {
             return Err(FatalError::Forked { leader: self.raw.raft.leader_id, index: seen.index });
         }
+
         self.state = state;
         check_version(&self.config, self.state.cluster_version())?;
         effects.persist.snapshot = Some(snapshot.encode_to_vec().into());
         effects.restored = true;
         self.raw.mut_store().restore(snapshot);
+
         Ok(())
     }
 
@@ -545,10 +573,12 @@ impl RaftReplica {
             // A snapshot from the leader has superseded this one.
             return Ok(());
         }
+
         self.raw.mut_store().compact(snapshot, self.config.entries_kept);
         self.pending.persist.snapshot = Some(bytes);
         self.digest = Some((index, fingerprint));
         self.compare = true;
+
         self.check_expected()
     }
 
@@ -597,6 +627,7 @@ impl RaftReplica {
         if self.raw.raft.state == StateRole::Leader {
             return;
         }
+
         let unknown = LeadershipLost::Unknown;
         let proposals = std::mem::take(&mut self.proposals).into_values();
         effects

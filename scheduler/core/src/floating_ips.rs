@@ -72,6 +72,7 @@ pub(crate) fn check_request(
     let holders = holders(state);
     let other = |ip: &FloatingIp| holders.get(&ip.address).filter(|task| task.workload != *name);
     let free = candidates.iter().filter(|ip| other(ip).is_none()).count();
+
     let problem = match (request, candidates.first().and_then(other)) {
         (FloatingIpRequest::Address(address), Some(task)) => {
             format!("{address} is in use by task {task}")
@@ -84,6 +85,7 @@ pub(crate) fn check_request(
         }
         _ => return Ok(()),
     };
+
     Err(Refusal::invalid(FIELD, problem))
 }
 
@@ -109,6 +111,7 @@ pub(crate) fn candidates(
         FloatingIpRequest::Address(address) => spec.contains(*address),
     };
     let pools: Vec<_> = state.ip_pools().filter(matches).map(|(_, spec)| spec).collect();
+
     if pools.is_empty() {
         return Err(match request {
             FloatingIpRequest::Auto => "the cluster has no IpPool; see docs/floating-ips.md".into(),
@@ -120,15 +123,18 @@ pub(crate) fn candidates(
             }
         });
     }
+
     let mut allowed: Vec<_> =
         pools.into_iter().filter(|pool| pool.allows(name.namespace())).collect();
     if allowed.is_empty() {
         return Err(format!("the IpPool's `namespaces` don't include {}", name.namespace()));
     }
+
     let is_open = |node: &dray_model::Node, pool: &IpPoolSpec| {
         node.is_schedulable() && node.info.capabilities.is_on(pool.network)
     };
     allowed.sort_by_cached_key(|pool| !state.nodes().values().any(|node| is_open(node, pool)));
+
     let reserved: BTreeMap<_, _> =
         state.claimed_addresses().filter(|(_, other)| *other != name).collect();
     let all = allowed
@@ -137,6 +143,7 @@ pub(crate) fn candidates(
     let FloatingIpRequest::Address(wanted) = request else {
         return Ok(all.filter(|ip| !reserved.contains_key(&ip.address)).collect());
     };
+
     match reserved.get(wanted) {
         Some(other) => Err(format!("{wanted} is in use by workload {other}")),
         None => Ok(all.filter(|ip| ip.address == *wanted).collect()),
@@ -154,12 +161,14 @@ pub(crate) fn check_pool(state: &State, name: &str, pool: &IpPoolSpec) -> Result
     let nodes = state.nodes().values();
     let nodes = nodes
         .flat_map(|node| node.info.addresses().map(|address| (address, node.name.to_string())));
+
     let schedulers =
         state.members().current().iter().filter_map(|(id, member)| match member.address.ip() {
             IpAddr::V4(address) => Some((address, format!("scheduler {id}"))),
             IpAddr::V6(_) => None,
         });
     let machines = nodes.chain(schedulers).filter(|(address, _)| pool.contains(*address));
+
     let mut problems = (ranges.map(|(whose, range)| format!("overlaps the {whose} range {range}")))
         .chain(others.map(|(other, _)| format!("overlaps IpPool {other}")))
         .chain(
@@ -168,11 +177,13 @@ pub(crate) fn check_pool(state: &State, name: &str, pool: &IpPoolSpec) -> Result
     if let Some(problem) = problems.next() {
         return Err(Refusal::invalid("spec.addresses", problem));
     }
+
     let is_on_network =
         state.nodes().values().any(|node| node.info.capabilities.is_on(pool.network));
     if is_on_network || state.nodes().is_empty() {
         return Ok(());
     }
+
     let known = state.nodes().values().flat_map(|node| &node.info.capabilities.addresses);
     let known: BTreeSet<String> = known.map(|address| address.trunc().to_string()).collect();
     let known = known.into_iter().take(5).collect::<Vec<_>>().join(", ");
@@ -194,6 +205,7 @@ pub(crate) fn check_keeps_addresses(
             new.contains(address) && new.network == old.network && new.allows(user.namespace())
         })
     };
+
     match held
         .chain(state.claimed_addresses())
         .find(|(address, user)| old.contains(*address) && !is_kept(*address, user))
@@ -224,10 +236,12 @@ mod tests {
             let address = Ipv4Addr::new(192, 168, net, 50);
             let own: Ipv4Net = format!("192.168.{net}.1/24").parse().unwrap();
             info.capabilities.addresses = vec![own];
+
             let name = format!("node-{net}").parse().unwrap();
             run(&mut state, Op::RegisterNode { name, info: info.into() }).unwrap();
             let addresses = vec![AddressRange { first: address, last: address }];
             let pool = IpPoolSpec { network: own.trunc(), addresses, ..Default::default() };
+
             let pool = ObjectDefinition {
                 name: format!("pool-{net}"),
                 labels: [].into(),
@@ -235,12 +249,14 @@ mod tests {
             };
             run(&mut state, Op::PutObject(pool.into())).unwrap();
         }
+
         let spec = WorkloadSpec { floating_ip: Some(FloatingIpRequest::Auto), ..workload_spec() };
         let net = |state: &State| {
             choose(state, &"web-0".parse().unwrap(), &spec).unwrap().unwrap().address.octets()[2]
         };
         assert_eq!(net(&state), 1);
         run(&mut state, Op::Drain { node: "node-1".parse().unwrap() }).unwrap();
+
         assert_eq!(net(&state), 2);
     }
 }

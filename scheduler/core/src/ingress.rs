@@ -42,6 +42,7 @@ impl<'a> Site<'a> {
         });
         let mut routes: Vec<_> = routes.collect();
         routes.sort_by_key(|(_, route)| Reverse(prefix(route).len()));
+
         Site { host: &host.name, namespace: host.namespace(), routes, state }
     }
 
@@ -66,6 +67,7 @@ impl<'a> Site<'a> {
                 (&workload.name, workload.service_ip, workload.spec.session_affinity, route)
             })
             .collect();
+
         let values =
             self.tls_secret().and_then(|id| self.state.secret(&id)).map(|secret| &secret.values);
         let fingerprints: Vec<u64> =
@@ -88,6 +90,7 @@ impl<'a> Site<'a> {
             .routes
             .iter()
             .find(|(workload, route)| route.port.is_some() && !is_ready(workload));
+
         match (task(self.state), status) {
             _ if workload(self.state).is_none() => {
                 Condition::unmet(READY, "NotEnabled", NOT_ENABLED)
@@ -132,6 +135,7 @@ impl<'a> Site<'a> {
             }
             (Some(_), None) => return None,
         };
+
         Some(Condition::unmet(READY, reason, message))
     }
 }
@@ -176,11 +180,13 @@ fn port_warning(spec: &WorkloadSpec) -> Option<String> {
         spec.template.containers.iter().flat_map(|container| &container.ports).map(|port| port.port)
     };
     let first = declared().next()?;
+
     let port = spec
         .ingress
         .iter()
         .filter_map(|route| route.port)
         .find(|port| declared().all(|other| other != *port))?;
+
     Some(format!(
         "ingress: a route leads to port {port}, which is in no container's `ports`; did you mean \
          {first}?"
@@ -211,6 +217,7 @@ mod tests {
             tls_secret: None,
             directives: String::new(),
         };
+
         WorkloadSpec { ingress: vec![route], ..workload_spec() }
     }
 
@@ -226,14 +233,17 @@ mod tests {
         let node = "node-1".parse().unwrap();
         let reference = "web:1".into();
         let digest = "sha256:a".into();
+
         run(
             &mut state,
             Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, charge: None }),
         )
         .unwrap();
+
         let name = "shop".parse().unwrap();
         let spec = routed_to(80).into();
         run(&mut state, Op::ApplyWorkload { name, labels: [].into(), spec }).unwrap();
+
         let section = Site::all(&state).next().unwrap().render("");
         assert!(caddyfile::has_its_backends(&state, &section));
         assert!(!caddyfile::has_its_backends(&cluster(1), &section));

@@ -179,10 +179,12 @@ impl LivenessTracker {
                 if gap || !known.has_beaten || known.since_ms.is_none() {
                     known.since_ms = Some(now_ms);
                 }
+
                 known.has_beaten = true;
                 if !heartbeat.is_unanswered {
                     known.answered_ms = known.last_heartbeat_ms;
                 }
+
                 known.last_heartbeat_ms = now_ms;
                 known.acked_generation = heartbeat.generation;
                 HeartbeatAction::Acknowledge
@@ -208,6 +210,7 @@ impl LivenessTracker {
             }
             verdicts.extend(self.expired_lease(state, node, now_ms));
         }
+
         let choose = || witnesses::propose(state).map(|members| Op::ChooseWitnesses { members });
         verdicts.extend(self.prune_witness_sets(state).or_else(choose));
         verdicts
@@ -260,11 +263,13 @@ impl LivenessTracker {
                 && (node.deleting
                     || node.off
                     || self.reaches_enough_witnesses(state, node, counts)));
+
         // A session that has just started may not be in the state yet.
         let lost = lost && state.session(&node.name) == Some(session.number);
         if lost && let Some(session) = self.sessions.get_mut(&node.name) {
             session.lost = true;
         }
+
         lost
     }
 
@@ -282,6 +287,7 @@ impl LivenessTracker {
         let total = state.witnesses().known_at(acked_generation).count();
         let later =
             state.witnesses().known_at(acked_generation).zip(&counts[counts.len() - total..]);
+
         later.into_iter().all(|(witnesses, WitnessCounts { total, in_contact })| {
             if witnesses.contains(&silent.name) {
                 2 * in_contact >= *total
@@ -352,12 +358,14 @@ impl LivenessTracker {
                 now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.lease_ms / 4 * 3;
             // A silent node stays silent across an election until the new leader hears from it.
             let silent = is_late || (node.silent && session.since_ms.is_none());
+
             (silent != node.silent).then(|| Op::RecordSilence {
                 node: node.name.clone(),
                 session: session.number,
                 silent,
             })
         };
+
         state.ready_nodes().filter_map(change).collect()
     }
 
@@ -439,6 +447,7 @@ mod tests {
         bench.register("node-1", 0);
         bench.heartbeat_between("node-1", 0, 60_000);
         assert!(bench.lost(60_000).is_empty(), "in contact with one of three nodes");
+
         // The contact begins with the first heartbeat.
         bench.register("node-2", 58_000);
         bench.heartbeat("node-2", 60_000);
@@ -450,6 +459,7 @@ mod tests {
         );
         bench.heartbeat("node-1", 69_000);
         bench.heartbeat("node-2", 69_000);
+
         assert_eq!(bench.lost(69_000), ["node-3"]);
     }
 
@@ -459,10 +469,12 @@ mod tests {
         bench.register("node-1", 0);
         bench.heartbeat_between("node-1", 0, 60_000);
         assert!(bench.lost(60_000).is_empty(), "in contact with one of four nodes");
+
         for deleted in ["node-2", "node-3"] {
             let op = Op::DeleteNode { node: deleted.parse().unwrap(), force: true };
             testing::run(&mut bench.state, op).unwrap();
         }
+
         assert_eq!(
             bench.lost(60_000),
             ["node-2", "node-3", "node-4"],
@@ -478,10 +490,12 @@ mod tests {
             let info = Box::new(testing::node_info(number, 1024));
             testing::run(&mut bench.state, Op::RegisterNode { name, info }).unwrap();
         }
+
         for node in ["node-3", "node-4"] {
             bench.register(node, 0);
             bench.heartbeat_between(node, 1_000, 30_000);
         }
+
         assert!(bench.lost(30_000).is_empty(), "node-1 and node-2 may know only each other");
         bench.register("node-2", 30_000);
         bench.heartbeat_between("node-2", 31_000, 60_000);
@@ -512,6 +526,7 @@ mod tests {
             bench.tracker.heartbeat(&node, session + 9, Heartbeat::default(), 20_004),
             HeartbeatAction::Acknowledge
         );
+
         assert!(bench.lost(20_005).is_empty(), "only the previous session was lost");
     }
 

@@ -36,10 +36,12 @@ const SAMPLE_WEIGHTS: DemandSeries = {
         sum += weights[at];
         at += 1;
     }
+
     while at > 0 {
         at -= 1;
         weights[at] /= sum;
     }
+
     weights
 };
 
@@ -124,6 +126,7 @@ impl NodeLoad {
                 joined.demand.cpu[at] += (UNMET_DEMAND_FACTOR - 1.0) * own;
             }
         }
+
         joined.cost() - self.cost()
     }
 

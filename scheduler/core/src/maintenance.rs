@@ -103,6 +103,7 @@ pub fn blocker(
     if !node.is_responsive() {
         return Some(format!("{name} doesn't respond"));
     }
+
     if matches!(spec.command, Some(MachineCommand::Shell(_)))
         && !node.info.capabilities.allows_commands
     {
@@ -111,11 +112,13 @@ pub fn blocker(
              node-agent.toml"
         ));
     }
+
     let remedy = if spec.allow_stop {
         ""
     } else {
         "; to stop such tasks during their machine's turn, use --allow-stop"
     };
+
     let blocked = plan_turn(state, spec, name, seen).blocked;
     let stays = blocked.first().map(|BlockedTask { task, reason }| match blocked.len() - 1 {
         0 => format!("{task} can't leave {name}: {reason}{remedy}"),
@@ -221,10 +224,12 @@ pub fn decide(
 ) -> Option<MaintenanceAction> {
     let attempt = running.attempt;
     let since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
+
     // A node that has been removed needs no maintenance.
     let Some(node) = state.node(running.current()?) else {
         return Some(MaintenanceAction::Propose(MaintenanceChange::Advance { attempt }));
     };
+
     let is_late = since(running.since_ms) >= running.spec.step_timeout
         && running.step != MaintenanceStep::Connections;
     let change = match status(state, running, node, seen, now_ms) {
@@ -256,6 +261,7 @@ pub fn decide(
             MaintenanceChange::Note { attempt, message }
         }
     };
+
     Some(MaintenanceAction::Propose(change))
 }
 
@@ -287,6 +293,7 @@ fn status(
         quorum_blocker(state, spec, node, seen)
             .map_or_else(|| drained(state, node), StepStatus::Blocked)
     };
+
     let or_hazard = |message| hazard(state, spec, node, seen).unwrap_or(message);
     match (running.step, &seen.answer) {
         (MaintenanceStep::Waiting, _) => blocker(state, spec, node, seen)
@@ -451,5 +458,6 @@ fn unsteady<'a>(
             ));
         }
     }
+
     None
 }

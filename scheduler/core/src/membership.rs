@@ -149,6 +149,7 @@ impl Members {
                 next.removed.insert(id);
             }
         }
+
         Ok(next)
     }
 

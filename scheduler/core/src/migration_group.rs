@@ -135,6 +135,7 @@ pub(crate) fn in_progress<'a>(
             }
         }
     }
+
     count
 }
 
@@ -196,6 +197,7 @@ pub(crate) fn drain_retries_exhausted(state: &State, task: &Task) -> Option<Refu
     let last = failed.last().filter(|_| failed.len() >= DRAIN_ATTEMPTS_MAX)?;
     let failure =
         last.failure.as_deref().unwrap_or_default().lines().next().unwrap_or_default().to_owned();
+
     Some(Refusal::DrainRetriesExhausted {
         task: task.id.clone(),
         node: node.name.clone(),

@@ -150,6 +150,7 @@ impl TaskRequirements {
         let restore = source.map(|source| RestoreRequirements { source, precopy: false });
         let with_volumes = || volume_node(state, task, spec).filter(|_| restore.is_none());
         let pinned = daemon_node(state, task).or_else(with_volumes);
+
         let there = |name: &str| {
             // A checkpoint brings its own volumes, so existing ones don't count.
             let mut there =
@@ -158,6 +159,7 @@ impl TaskRequirements {
         };
         let amounts = effective_requests(&spec.template)
             .plus(disk(extra_volume_bytes(&spec.template, there)));
+
         TaskRequirements {
             leftovers: leftovers(state, task),
             restore,
@@ -256,12 +258,14 @@ fn feasible_with(
         }
         None => check_schedulable(node).and_then(|()| check_node_matches(needs, node))?,
     }
+
     if let Some(restore) = &needs.restore {
         params::check_target(restore, &node.info.capabilities)?;
     }
     if let Some((_, migration)) = needs.leftovers.iter().find(|(name, _)| *name == node.name) {
         return Err(PlacementBlocker::Leftover { migration: *migration });
     }
+
     let reserved_bytes = needs.volumes.reserved_bytes_on(&node.name);
     check_capacity(needs.amounts.minus(disk(reserved_bytes)), free)
 }
@@ -295,6 +299,7 @@ fn check_node_features(needs: &TaskRequirements, node: &Node) -> Result<(), Plac
     if needs.firewall && !node.info.capabilities.firewall {
         return Err(PlacementBlocker::NoFirewall);
     }
+
     let floating_ip =
         needs.floating_ip.clone().map_err(|why| PlacementBlocker::NoFloatingIp { why })?;
     if let Some(FloatingIp { network, .. }) =
@@ -302,6 +307,7 @@ fn check_node_features(needs: &TaskRequirements, node: &Node) -> Result<(), Plac
     {
         return Err(PlacementBlocker::NotOnNetwork { network });
     }
+
     check_host_paths(needs, &node.info.capabilities)
 }
 
@@ -348,6 +354,7 @@ fn check_host_paths(needs: &TaskRequirements, node: &Capabilities) -> Result<(),
             });
         }
     }
+
     Ok(())
 }
 
@@ -382,20 +389,24 @@ pub(crate) fn check_capacity(
         let free = MemoryBytes(free.memory_bytes);
         return Err(PlacementBlocker::Memory { needs, free });
     }
+
     if needs.cpu_millis > free.cpu_millis {
         let needs = CpuMillis(needs.cpu_millis);
         let free = CpuMillis(free.cpu_millis);
         return Err(PlacementBlocker::Cpu { needs, free });
     }
+
     if needs.disk_bytes > free.disk_bytes {
         // Round down to whole MiB for display.
         let free = MemoryBytes(free.disk_bytes >> 20 << 20);
         let needs = MemoryBytes(needs.disk_bytes);
         return Err(PlacementBlocker::Disk { needs, free });
     }
+
     if needs.pids > free.pids {
         return Err(PlacementBlocker::Pids { needs: needs.pids, free: free.pids });
     }
+
     Ok(())
 }
 

@@ -153,6 +153,7 @@ impl Plan {
         for (other, target) in migrations {
             self.push_migration(&other, target, &reason);
         }
+
         if !victims.is_empty() {
             self.tasks.extend(victims.iter().cloned());
             self.push(Op::Preempt(Preemption { pending: task.clone(), node, victims }), reason);
@@ -174,20 +175,24 @@ pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
     deadlines::plan_timeouts(state, now_ms, config, &mut plan);
     checkpoints::plan_timeouts(state, now_ms, &mut plan);
+
     // Runs before workloads are removed, because removal drops some checkpoint records.
     checkpoints::plan_pruning(state, &mut plan);
     checkpoints::plan_releases(state, &mut plan);
     drain::plan_removals(state, &mut plan);
     bases::plan_discards(state, now_ms, &mut plan);
     queue::plan_admissions(state, now_ms, config, &mut plan);
+
     // Runs before placement, because a task is placed where its volumes are.
     volume_replication::plan_failovers(state, &mut plan);
     jobs::plan_runs(state, now_ms, &mut plan);
     replicas::plan_slots(state, &mut plan);
+
     let mut budgets = DisruptionBudgets::new(state);
     let mut snapshot =
         ClusterSnapshot::with_loads(state, &config.loads).with_silent(&config.silent).at(now_ms);
     rollout::plan_updates(snapshot.clone(), &mut budgets, &mut plan);
+
     // A task that a drain has preempted must not take its capacity back.
     if drain::has_preempted(state) {
         drain::plan_drains(&mut snapshot, &mut budgets, now_ms, config, &mut plan);
@@ -196,9 +201,11 @@ pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
         placement::plan_placements(&mut snapshot, &mut plan);
         drain::plan_drains(&mut snapshot, &mut budgets, now_ms, config, &mut plan);
     }
+
     evictions::plan_evictions(&mut snapshot, &mut budgets, &mut plan);
     // Runs after placement and drains, so that tasks get disk space before volume replicas.
     volume_replication::plan_replication(&mut snapshot, now_ms, config, &mut plan);
+
     // Runs after drains, so that checkpoints and migrations don't starve each other.
     checkpoints::plan_due(state, now_ms, &mut plan);
     plan

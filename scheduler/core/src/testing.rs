@@ -48,10 +48,12 @@ pub(crate) fn cluster(nodes: u8) -> State {
     for number in 1..=nodes {
         join(&mut state, number);
     }
+
     let members = state.nodes().keys().cloned().collect();
     run(&mut state, Op::ChooseWitnesses { members }).unwrap();
     let since = state.witnesses().since();
     run(&mut state, Op::PruneWitnessSets { since }).unwrap();
+
     state
 }
 

@@ -232,10 +232,12 @@ impl Trust {
         let Some(Enrollment { labels, machine: Some(allowed), .. }) = self.nodes.get(node) else {
             return Ok(info);
         };
+
         let claimed = Claims::of(&info).machine;
         if let Some(claims) = claimed.other_address(allowed) {
             return Err(TrustError::NotApproved { node: node.clone(), claims });
         }
+
         Claims { labels: labels.clone(), machine: claimed.at_most(allowed) }.write_to(&mut info);
         Ok(info)
     }
@@ -308,6 +310,7 @@ impl Machine {
         } else {
             MemoryBytes(own.disk_bytes).to_string()
         };
+
         let amounts = [
             (own.cpu_millis, most.cpu_millis, format!("{} CPU", CpuMillis(own.cpu_millis))),
             (
@@ -318,6 +321,7 @@ impl Machine {
             (own.pids, most.pids, format!("{} processes", own.pids)),
             (own.disk_bytes, most.disk_bytes, format!("{disk} disk")),
         ];
+
         let most_of = |name| allowed.counted.get(name).copied().unwrap_or(0);
         let counted =
             self.counted.iter().map(|(name, own)| (*own, most_of(name), format!("{own} {name}")));

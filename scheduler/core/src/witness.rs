@@ -92,12 +92,15 @@ mod tests {
         for (entry, member) in [(10, "a"), (20, "b"), (30, "c")] {
             witness_sets.choose(entry, names(&[member]));
         }
+
         for (generation, known) in [(0, 3), (10, 3), (19, 3), (20, 2), (29, 2), (30, 1), (99, 1)] {
             assert_eq!(witness_sets.known_at(generation).count(), known, "at {generation}");
         }
+
         for (generation, settled) in [(9, None), (15, None), (25, Some(20)), (30, Some(30))] {
             assert_eq!(witness_sets.acknowledged_at(generation), settled, "at {generation}");
         }
+
         witness_sets.forget_before(30);
         assert_eq!((witness_sets.known_at(0).count(), witness_sets.acknowledged_at(99)), (1, None));
         assert!(witness_sets.current().eq(&names(&["c"])));

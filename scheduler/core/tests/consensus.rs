@@ -31,6 +31,7 @@ impl Disk {
         if let Some(first) = persist.entries.first() {
             self.entries.split_off(&first.index);
         }
+
         self.entries.extend(persist.entries.iter().map(|entry| (entry.index, entry.bytes.clone())));
         self.hard_state = persist.hard_state.clone().or(self.hard_state.take());
     }
@@ -98,6 +99,7 @@ fn register(number: u8) -> Command {
             "dirty_tracking": [], "cpu_features": {"flags": [], "xsave_bytes": 0},
         },
     });
+
     let name = format!("node-{number}").parse().unwrap();
     Command::new(
         1,
@@ -121,10 +123,12 @@ impl TestCluster {
             starts: 0,
         };
         trio.at(1).bootstrap(address(1)).unwrap();
+
         for id in [2, 3] {
             trio.add(id);
             trio.tick(5);
         }
+
         assert_eq!(trio.at(1).state().members().voters().count(), 3);
         TestCluster { restored: 0, ..trio }
     }
@@ -157,16 +161,19 @@ impl TestCluster {
                     if let Some(draft) = effects.draft {
                         replica.finish_snapshot(draft.finish().unwrap())?;
                     }
+
                     self.restored += u32::from(effects.restored);
                     wire.extend(effects.messages.into_iter().map(|message| (*id, message)));
                     for answer in effects.responses {
                         let result = answer.result.map(|done| done.result.unwrap());
                         self.responses.insert((*id, answer.ticket), result);
                     }
+
                     self.reads
                         .extend(effects.reads.iter().map(|read| ((*id, read.ticket), read.index)));
                 }
             }
+
             while let Some((from, message)) = wire.pop_front() {
                 idle = false;
                 let lost =
@@ -178,6 +185,7 @@ impl TestCluster {
                     self.at(from).snapshot_sent(message.to, !lost);
                 }
             }
+
             if idle {
                 return Ok(());
             }
@@ -243,10 +251,12 @@ fn command_is_applied_and_replicated() {
     let ticket = trio.at(leader).propose(&register(1)).unwrap();
     trio.settle().unwrap();
     assert!(matches!(trio.responses[&(leader, ticket)], Ok(Reply::Session { .. })));
+
     let follower = leader % 3 + 1;
     let refused = trio.at(follower).propose(&register(2));
     assert!(matches!(refused, Err(SubmitError::NotLeader { leader: Some(id) }) if id == leader));
     trio.tick(3);
+
     assert_eq!(trio.states().len(), 1);
 }
 
@@ -258,12 +268,15 @@ fn read_waits_for_quorum() {
     trio.settle().unwrap();
     assert_eq!(trio.reads[&(leader, ticket)], Ok(trio.replicas[&leader].state().applied()));
     trio.partitioned.insert(leader);
+
     let stale = trio.at(leader).read_index().unwrap();
     trio.settle().unwrap();
     assert!(!trio.reads.contains_key(&(leader, stale)));
+
     let next = trio.leader();
     trio.tick(30);
     assert_ne!(next, leader);
+
     assert_eq!(trio.reads[&(leader, stale)], Err(LeadershipLost::Unknown));
 }
 
@@ -272,6 +285,7 @@ fn deposed_leader_reports_unknown_outcome() {
     let mut trio = TestCluster::new();
     let old = trio.leader();
     trio.partitioned.insert(old);
+
     let ticket = trio.at(old).propose(&register(1)).unwrap();
     trio.settle().unwrap();
     let new = trio.leader();
@@ -281,6 +295,7 @@ fn deposed_leader_reports_unknown_outcome() {
     trio.tick(30);
     assert_eq!(trio.responses[&(old, ticket)], Err(LeadershipLost::Unknown));
     assert!(trio.responses[&(new, other)].is_ok());
+
     let nodes: Vec<&NodeName> = trio.replicas[&old].state().nodes().keys().collect();
     assert_eq!(nodes, [&"node-2".parse::<NodeName>().unwrap()], "the entry was overwritten");
     assert_eq!(trio.states().len(), 1);
@@ -292,15 +307,18 @@ fn lagging_follower_gets_snapshot() {
     let leader = trio.leader();
     let behind = leader % 3 + 1;
     trio.partitioned.insert(behind);
+
     for number in 0..60 {
         trio.at(leader).propose(&register(number)).unwrap();
         trio.settle().unwrap();
     }
+
     assert!(trio.disks[&leader].entries.len() < 40, "the log should be compacted");
     trio.partitioned.clear();
     trio.tick(30);
     assert_eq!(trio.restored, 1);
     assert_eq!(trio.states().len(), 1);
+
     assert_eq!(trio.replicas[&behind].state().nodes().len(), 60);
 }
 
@@ -332,14 +350,17 @@ fn state_survives_full_restart() {
         trio.at(leader).propose(&register(number)).unwrap();
         trio.settle().unwrap();
     }
+
     for id in 1..=3 {
         trio.restart(id);
     }
+
     let leader = trio.leader();
     assert_eq!(trio.replicas[&leader].state().nodes().len(), 33);
     let ticket = trio.at(leader).propose(&cordon("node-7")).unwrap();
     trio.tick(5);
     assert_eq!(trio.responses[&(leader, ticket)], Ok(Reply::Done));
+
     assert_eq!(trio.states().len(), 1);
 }
 
@@ -351,9 +372,11 @@ fn diverged_replica_stops() {
         trio.at(leader).propose(&register(number)).unwrap();
         trio.settle().unwrap();
     }
+
     let index = 20;
     let op = Op::Compare { release: codec::RELEASE.into(), index, digest: 7 };
     trio.at(leader).propose(&Command::new(1, op)).unwrap();
+
     assert!(matches!(trio.settle(), Err(FatalError::Diverged { index: 20, leaders: 7, .. })));
 }
 
@@ -394,6 +417,7 @@ fn divergence_is_detected_between_snapshots() {
     let mut trio = TestCluster::new();
     trio.register(0..1);
     trio.tick(300);
+
     let follower = trio.leader() % 3 + 1;
     let idle = trio.at(follower).state().applied();
     trio.tick(300);
@@ -402,6 +426,7 @@ fn divergence_is_detected_between_snapshots() {
         idle,
         "an idle cluster should append no comparison entries"
     );
+
     // Corrupt the snapshot, as a bug or faulty memory would.
     let stored = trio.disks.get_mut(&follower).unwrap().snapshot.as_mut().unwrap();
     let mut snapshot = raft::prelude::Snapshot::decode(stored.as_slice()).unwrap();
@@ -422,10 +447,12 @@ fn wiped_voter_cannot_join_again() {
     trio.register(0..3);
     trio.disks.insert(2, Disk::default());
     trio.restart(2);
+
     let snapshot = trio.at(1).draft().finish().unwrap().bytes.to_vec();
     assert!(matches!(trio.at(2).initialize(snapshot), Err(StartError::NotAdded)));
     trio.partitioned.insert(3);
     trio.tick(100);
+
     assert!(trio.replicas.values().all(|replica| !replica.is_active_leader()));
 }
 
@@ -440,17 +467,20 @@ fn intact_voter_rejects_restored_fork() {
         for id in 1..=3 {
             trio.restart(id);
         }
+
         trio.register(2..8);
         trio.partitioned.insert(3);
         for id in [1, 2] {
             trio.disks.insert(id, copies[&id].clone());
             trio.restart(id);
         }
+
         trio.register(100..100 + written_since);
         let complete = trio.disks[&3].entries.clone();
         let fork = trio.replicas[&1].state().nodes().len();
         assert_eq!(fork, 2 + usize::from(written_since));
         trio.partitioned.clear();
+
         let fatal = trio.fatal();
         assert!(matches!(fatal, FatalError::Forked { .. }) && fatal.needs_quarantine(), "{fatal}");
         assert_eq!(trio.disks[&3].entries, complete);
@@ -506,10 +536,12 @@ fn scheduler_elected_before_its_removal_steps_down() {
     for append in appends.iter().filter(|append| append.to == 2) {
         trio.at(2).step(&append.bytes).unwrap();
     }
+
     trio.partitioned.insert(1);
     trio.tick(60);
     assert!(trio.at(2).state().members().removed().contains(&2) && trio.at(2).leader().is_none());
     trio.partitioned.clear();
+
     assert_ne!(trio.leader(), 2);
 }
 
@@ -525,5 +557,6 @@ fn elections_are_deterministic() {
         }
         leaders
     };
+
     assert_eq!(run(), run());
 }

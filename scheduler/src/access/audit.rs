@@ -169,11 +169,13 @@ impl Directory {
         if last != [b'\n'] {
             file.write_all(b"\n")?;
         }
+
         let mut bytes_by_user = BTreeMap::new();
         for entry in entries(&path)? {
             let (entry, bytes) = entry?;
             *bytes_by_user.entry(entry.user).or_default() += bytes;
         }
+
         let others = self.files()?.into_iter().rev().filter(|other| *other != path);
         others.skip(DAYS_KEPT - 1).try_for_each(fs::remove_file)?;
         Ok(Day { path, file, bytes_by_user })
@@ -271,9 +273,11 @@ mod tests {
         for log in [&mut log, &mut writer(dir.path())] {
             assert!(matches!(append(log, "eve", 100, 1), Err(AppendError::Quota(_))));
         }
+
         append(&mut log, "bob", 100, 1).unwrap();
         append(&mut log, "eve", 100, 2).unwrap();
         assert_eq!(users(&log, 0), ["ann", "eve", "bob", "eve"]);
+
         assert_eq!(users(&log, 2), ["eve"]);
     }
 
@@ -288,12 +292,14 @@ mod tests {
             .unwrap()
             .write_all(b"{\"at\":")
             .unwrap();
+
         append(&mut log, "bob", 1, 1).unwrap();
         append(&mut log, "cid", 1, 40_000).unwrap();
         assert_eq!(users(&log, 0), ["ann", "bob", "cid"]);
         for day in 2..200 {
             append(&mut log, "ann", 1, day).unwrap();
         }
+
         assert_eq!(log.dir.files().unwrap().len(), DAYS_KEPT);
     }
 }

@@ -124,17 +124,20 @@ impl Caller {
         if right.is_held(&self.identity.spec, namespace) {
             return Ok(());
         }
+
         let needed = match (right, namespace) {
             (Right::Namespace(role), Some(namespace)) => format!("the role {role}:{namespace}"),
             _ => right.to_string(),
         };
         let name = &self.identity.name;
+
         if self.claim.is_without_admin && right.role() == Some(Role::Admin) {
             return Err(denied(format!(
                 "a link of `clusterctl ui` may not {action}, which requires {needed}; use the \
                  command line"
             )));
         }
+
         Err(denied(format!(
             "user {name} may not {action}: that requires {needed}; see `clusterctl auth whoami`"
         )))
@@ -198,6 +201,7 @@ impl Caller {
         if !self.claim.right.is_audited() || self.is_audited.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
+
         let (listed, rest) = objects.split_at(objects.len().min(AUDIT_OBJECTS_MAX));
         let more = (!rest.is_empty()).then(|| format!("and {} more", rest.len()));
         self.append(Entry {
@@ -226,6 +230,7 @@ impl Caller {
         for text in entry.objects.iter_mut().chain([&mut entry.detail]) {
             shorten(text, AUDIT_TEXT_BYTES_MAX);
         }
+
         let entry = Entry {
             scheduler: self.cluster.id(),
             user: self.identity.name.clone(),
@@ -238,9 +243,11 @@ impl Caller {
             let appended = self.log.append(entry, Quota::Daily).await;
             return appended.map_err(|error| Reason::AuditLogFull.status(error.to_string()));
         }
+
         if let Err(error) = self.log.append(entry.clone(), Quota::Unlimited).await {
             tracing::error!(?entry, "{error}");
         }
+
         Ok(())
     }
 }

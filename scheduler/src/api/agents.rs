@@ -103,6 +103,7 @@ impl AgentConnection {
                 }
                 Ok(())
             };
+
             // Cancel safe: the call ends with either arm.
             tokio::select! {
                 ended = copy => ended,

@@ -79,9 +79,11 @@ impl ApplyService for Api {
                 format!("must have at most {DEFERRED_MAX} names"),
             ));
         }
+
         if request.project.len() > PROJECT_BYTES_MAX {
             return Err(invalid("project", format!("must be at most {PROJECT_BYTES_MAX} bytes")));
         }
+
         let namespace = Some(request.namespace).filter(|name| !name.is_empty());
         // Aliases can expand even a short text.
         let (items, origin) = self
@@ -90,6 +92,7 @@ impl ApplyService for Api {
                 Ok::<_, Status>((origin.check(definitions, namespace.as_deref())?, origin))
             })
             .await??;
+
         let deferred =
             request.deferred_workloads.iter().map(|name| parse_field(name, "deferred_workloads"));
         let options = ApplyOptions {
@@ -102,6 +105,7 @@ impl ApplyService for Api {
             project: request.project,
             deferred: deferred.collect::<Result<_, _>>()?,
         };
+
         // Fail before the stream starts, so that a client tries another scheduler.
         self.authorize_items(&items, &options).await?;
         let api = self.clone();
@@ -180,6 +184,7 @@ impl Api {
                 &format!("apply {}", object.key()),
             )?;
         }
+
         let objects: Vec<_> = items.iter().map(|item| item.change().to_string()).collect();
         let pulls_anyway = options.write.validate_only && options.pull;
         self.authorize(
@@ -205,15 +210,18 @@ impl Api {
                 .await
                 .map_err(|error| origin.error(vec![error]))?;
         }
+
         self.check_on_nodes(&self.stale_snapshot(), items, &mut warnings)
             .await
             .map_err(|errors| origin.error(errors))?;
+
         // Secrets come first and workloads last, because of what refers to what.
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by_key(|i| (!items[*i].is_secret(), items[*i].workload().is_some()));
         let steps =
             order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
         let op = Op::Transaction { steps };
+
         // The pulls may have taken long.
         self.authorize(&[], "").await?;
         let is_dry_run = options.write.validate_only;
@@ -223,16 +231,19 @@ impl Api {
                 warnings[i].extend(assume_pulled(&mut before, &workload.spec.template));
             }
         }
+
         let written = self.write_checked(&before, op, options.write, None).await?;
         let (state, reply) = written.map_err(|refusal| origin.write_error(refusal, &order))?;
         let Reply::Transaction { replies } = reply else {
             return Err(Status::internal("the transaction has no replies"));
         };
+
         let mut replies: Vec<_> = order.into_iter().zip(replies).collect();
         replies.sort_by_key(|(i, _)| *i);
         if is_dry_run {
             self.audit_guesses(items, &replies).await?;
         }
+
         let result = |((i, reply), warnings): ((usize, _), _)| {
             self.result((&before, &state), &items[i], reply, warnings)
         };
@@ -273,13 +284,16 @@ impl Api {
                 if done.contains(&wanted) || !needs_pull(&state, container) {
                     continue;
                 }
+
                 let field = || format!("{}.image", spec.template.container_path(position));
                 let pulled = self.ensure_image(name.namespace(), container, progress).await;
                 warnings[i]
                     .extend(pulled.map_err(|status| (i, pull_error(status, &field(), image)))?);
+
                 done.push(wanted);
             }
         }
+
         Ok(())
     }
 
@@ -331,6 +345,7 @@ impl Api {
             }
             Checked::Object(object) => Op::PutObject(object.clone()),
         };
+
         Ok(if_match(item.change(), &item.etag, op))
     }
 
@@ -439,12 +454,14 @@ impl Origin {
         if let Some(other) = other {
             return errors.swap_remove(other).1;
         }
+
         let mut all = Vec::new();
         for (i, status) in &errors {
             all.extend(
                 violations_of(status).into_iter().map(|violation| self.locate(*i, violation)),
             );
         }
+
         let reason = errors
             .first()
             .and_then(|(_, status)| Reason::of(status))
@@ -525,6 +542,7 @@ fn read_documents(
     if !text.is_empty() && !messages.is_empty() {
         return Err(invalid("documents", "must be empty if `manifests` is set"));
     }
+
     let (definitions, origin): (Vec<_>, _) = if messages.is_empty() {
         let documents = parse_text(text)?;
         (
@@ -540,6 +558,7 @@ fn read_documents(
     if !(1..=DOCUMENTS_MAX).contains(&definitions.len()) {
         return Err(invalid("manifests", format!("must have from 1 to {DOCUMENTS_MAX} documents")));
     }
+
     Ok((definitions, origin))
 }
 
@@ -578,6 +597,7 @@ fn check(
             Err(invalid) => errors.push((i, invalid.into())),
         }
     }
+
     if errors.is_empty() { Ok(items) } else { Err(errors) }
 }
 

@@ -30,16 +30,19 @@ impl Api {
         };
         let mut sources: Vec<_> =
             self.cluster.peers().members().current().keys().map(source).collect();
+
         produce(|out| async move {
             for source in &mut sources {
                 source.next = source.entries.try_next().await;
             }
+
             while let Some(source) = earliest(&mut sources) {
                 let following = source.entries.try_next().await;
                 if let Ok(Some(entry)) = std::mem::replace(&mut source.next, following) {
                     out.send(entry).await?;
                 }
             }
+
             check_complete(&sources)
         })
     }
@@ -48,6 +51,7 @@ impl Api {
         if id == self.cluster.id() {
             return self.audit.read(request);
         }
+
         let channel =
             self.cluster.channel(id).ok_or_else(|| Status::unavailable("its address is unknown"));
         let open = async {
@@ -72,6 +76,7 @@ fn check_complete(sources: &[Source]) -> Result<(), Status> {
     if failed.is_empty() {
         return Ok(());
     }
+
     Err(Reason::AuditLogIncomplete
         .status(format!("the audit log lacks the entries of {}", failed.join(" and "))))
 }

@@ -45,6 +45,7 @@ impl BalancerService for Api {
             eagerness: request.eagerness,
             quiet_hours: request.quiet_hours.as_ref().map(hours).transpose()?,
         };
+
         let options =
             WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         Ok(Response::new(render_settings(&self.write(op, options).await?.0)))
@@ -63,6 +64,7 @@ impl BalancerService for Api {
                 format!("must be between 1 and {MIGRATIONS_MAX}"),
             ));
         }
+
         let trigger = RebalanceTrigger::User(max_migrations);
         self.read_barrier().await?;
         let planned =
@@ -72,6 +74,7 @@ impl BalancerService for Api {
                 (render_plan(state, &loads, &plan), plan.migrations)
             });
         let (response, chosen) = planned.await;
+
         let options = WriteOptions { request_id, validate_only };
         let started = self
             .start_migrations(Op::Rebalance { trigger, chosen: chosen.clone() }, options)
@@ -95,6 +98,7 @@ impl BalancerService for Api {
         for name in workload.iter() {
             self.check_object(&format!("workload/{name}"))?;
         }
+
         let visible = self.namespaces();
         self.read_barrier().await?;
         let list = |state: &State, metrics: &Metrics, now_ms| {
@@ -103,6 +107,7 @@ impl BalancerService for Api {
             let all = nodes.flat_map(|node| {
                 metrics.tasks_on(state, node, now_ms).map(move |task| (node, task))
             });
+
             all.filter(|(_, (task, _))| workload.as_ref().is_none_or(|name| task.workload == *name))
                 .filter(|(_, (task, _))| {
                     visible.as_ref().is_none_or(|own| own.contains(task.namespace()))
@@ -149,6 +154,7 @@ impl BalancerService for Api {
             Subject::Task(name) => format!("task/{name}"),
             Subject::Node(name) => format!("node/{name}"),
         })?;
+
         let loads = usage::loads(&self.cluster).await;
         let explain = |state: &State| {
             let now_ms = self.cluster.handle().now_ms(state);
@@ -178,6 +184,7 @@ fn render_plan(state: &State, loads: &ClusterLoad, plan: &BalancePlan) -> wire::
         cpu_permille: millis(load.cpu_share()),
         memory_permille: millis(load.memory_share()),
     };
+
     let load = |name: &NodeName| {
         let before = loads.nodes.get(name);
         wire::NodeLoad {
@@ -186,6 +193,7 @@ fn render_plan(state: &State, loads: &ClusterLoad, plan: &BalancePlan) -> wire::
             after: plan.loads.get(name).or(before).map(shares),
         }
     };
+
     wire::RebalanceResponse {
         migrations: Vec::new(),
         nodes: state.nodes().keys().map(load).collect(),

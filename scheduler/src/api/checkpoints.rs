@@ -54,6 +54,7 @@ impl CheckpointService for Api {
             base: parse_optional(&request.base, "base")?,
             origin: CheckpointOrigin::User,
         });
+
         let options =
             WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         self.add_checkpoint(op, options).await
@@ -84,6 +85,7 @@ impl CheckpointService for Api {
             validate_only,
         } = request.into_inner();
         let name = wire::Checkpoint::id(&name)?;
+
         let as_workload = parse_optional(&as_workload, "as_workload")?;
         let op = if_match(
             wire::Checkpoint::change(&name),
@@ -105,6 +107,7 @@ impl CheckpointService for Api {
         let (node, address, digest) =
             self.read(|state| export_source(state, &name)).await?.map_err(refusal_status)?;
         self.audit_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
+
         let request = FetchCheckpointRequest { name: name.into(), digest };
         let response = self.agents.stream_client(&node, address)?.export_checkpoint(request).await;
         let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
@@ -118,6 +121,7 @@ impl CheckpointService for Api {
         let mut file = request.into_inner();
         let first = file.message().await?.unwrap_or_default();
         let Some(Message::Start(start)) = &first.message else { return Err(missing("start")) };
+
         let name: CheckpointName = parse_field(&start.name, "name")?;
         self.authorize(&[format!("checkpoint/{name}")], "").await?;
         let (node, address) = self.read(|state| import_target(state, &name)).await??;
@@ -256,12 +260,14 @@ fn size_limit() -> impl FnMut(&wire::ImportCheckpointRequest) -> Result<(), Stat
         if let Some(Message::Chunk(chunk)) = &message.message {
             total = total.saturating_add(chunk.len() as u64);
         }
+
         if total > IMPORT_BYTES_MAX {
             return Err(invalid(
                 "chunk",
                 format!("checkpoint file exceeds {IMPORT_BYTES_MAX} bytes"),
             ));
         }
+
         Ok(())
     }
 }

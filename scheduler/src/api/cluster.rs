@@ -115,6 +115,7 @@ impl ClusterService for Api {
         let Reply::Resumed { differences, missing_nodes, etag } = reply else {
             return Err(Status::internal("resuming did not return the differences"));
         };
+
         let differences = differences
             .into_iter()
             .map(|one| wire::Difference { object: one.object, change: one.change });

@@ -56,6 +56,7 @@ impl Api {
             let response = timeout(CHECK_TIMEOUT, self.query_holders(check)).await;
             Some(response.ok().flatten().unwrap_or_else(unchecked))
         });
+
         let mut violations = Vec::new();
         let mut warnings = Vec::new();
         for (i, response) in join_all(responses).await.into_iter().enumerate() {
@@ -66,6 +67,7 @@ impl Api {
                 problem: found.problem,
             }));
         }
+
         check_violations(violations).map(|()| warnings)
     }
 
@@ -83,6 +85,7 @@ impl Api {
                 self.agents.peer_client(&node, address)?.check_container(request).await
             });
         }
+
         loop {
             match requests.next().await? {
                 Ok(response) => return Some(response.into_inner()),

@@ -70,6 +70,7 @@ impl ContainerService for Api {
         if start.to.parse::<Ipv4Addr>().is_err() {
             self.check_object(&format!("task/{}", start.to))?;
         }
+
         let task = self.read(|state| resolve_task(state, &start.to)).await??.to_string();
         let agent = self.connect_audited(&task, "Forward", format!("port {}", start.port)).await?;
         let start = wire::ForwardStart { to: task, ..start };
@@ -136,20 +137,24 @@ impl ContainerService for Api {
         if names.len() > DOCUMENTS_MAX {
             return Err(invalid("names", format!("must have at most {DOCUMENTS_MAX} names")));
         }
+
         for name in names.iter() {
             self.check_object(&format!("task/{name}"))?;
         }
+
         let by_node = self.read(|state| running_by_node(state, names, visible.as_ref())).await??;
         let mut responses = stream::iter(by_node)
             .map(|tasks| self.stats_of_node(tasks))
             .buffer_unordered(STATS_NODES_MAX);
         let mut all = wire::StatsResponse::default();
+
         while let Some(response) = responses.next().await {
             match response {
                 Ok(response) => all.items.extend(response.items),
                 Err(status) => all.warnings.push(status.message().to_owned()),
             }
         }
+
         all.items.sort_by_cached_key(|stats| stats.task.parse::<TaskId>().ok());
         Ok(Response::new(all))
     }
@@ -168,6 +173,7 @@ impl ContainerService for Api {
             self.connect_to_task(task).await?;
             return Ok(Response::new(wire::Image::named(normalized(&reference))));
         }
+
         let agent = self.connect_audited(task, "Commit", format!("to image {reference}")).await?;
         let image = agent.unwrap_response(agent.containers().commit(request).await)?;
         self.announce_as(&reference, agent.node, image, None).await.map(Response::new)
@@ -184,6 +190,7 @@ impl Api {
             agent.containers().stats(wire::StatsRequest { names }),
         )
         .await;
+
         let timed_out =
             |_| Err(Status::deadline_exceeded("timed out fetching container statistics"));
         agent.unwrap_response(response.unwrap_or_else(timed_out))
@@ -207,6 +214,7 @@ fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
         };
         return turn.map(|turn| ready[turn].id.clone()).ok_or_else(none);
     }
+
     let Some(ip) = ip else {
         return to
             .parse()
@@ -234,6 +242,7 @@ fn running_by_node(
     if let Some(unknown) = names.iter().find(|name| !exists(name)) {
         return Err(Reason::NotFound.status(format!("workload or task {unknown} not found")));
     }
+
     let mut by_node = BTreeMap::<_, Vec<String>>::new();
     for task in state.tasks().values().filter(|task| task.observed.phase == TaskPhase::Running) {
         let is_visible = visible.is_none_or(|own| own.contains(task.id.namespace()));
@@ -241,5 +250,6 @@ fn running_by_node(
             by_node.entry(&task.node).or_default().push(task.id.to_string());
         }
     }
+
     Ok(by_node.into_values().collect())
 }

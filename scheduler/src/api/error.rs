@@ -34,6 +34,7 @@ fn trust_reason(error: &TrustError) -> Reason {
 
 fn reason(refusal: &Refusal) -> Reason {
     use Refusal as R;
+
     match refusal {
         R::Invalid { .. } | R::InvalidAttachTarget { .. } => Reason::InvalidField,
         R::Transaction { refusals } => {
@@ -121,6 +122,7 @@ impl From<ProposeError> for Status {
             ProposeError::ClusterVersionTooOld { .. } => Reason::ClusterVersionTooOld,
             ProposeError::Malformed(_) => Reason::MalformedCommand,
         };
+
         reason.status(error.to_string())
     }
 }
@@ -202,9 +204,11 @@ mod tests {
             (unknown.code(), Reason::of(&unknown)),
             (Code::NotFound, Some(Reason::NotFound))
         );
+
         let field = Violation { field: "spec.replicas".into(), problem: "is too large".into() };
         let invalid = refusal_status(Refusal::Invalid { violations: vec![field] });
         assert_eq!(invalid.code(), Code::InvalidArgument);
+
         assert_eq!(violations(&invalid)[0].field, "spec.replicas");
     }
 }

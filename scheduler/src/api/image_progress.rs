@@ -52,6 +52,7 @@ impl Api {
         let mut agent = self.agents.images_client(&node, address).ok()?;
         let request = dray_proto::internal::DigestRequest { digest };
         shown.pulling = Some(try_call(PROGRESS_TIMEOUT, agent.progress(request)).await?);
+
         Some(())
     }
 }

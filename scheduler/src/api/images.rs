@@ -80,6 +80,7 @@ impl ImageService for Api {
         let mut archive = request.into_inner();
         let first = archive.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
+
         self.authorize_images(start.names.iter().chain([&start.name]), "").await?;
         let receiver = self.read(receiver).await?;
         let (node, address) = receiver
@@ -87,6 +88,7 @@ impl ImageService for Api {
         let (messages, broken) = stream::forward_until_error(first, archive, |_| Ok(()));
         let response = self.agents.stream_client(&node, address)?.import_image(messages).await;
         let response = broken.finish(response, &node)?;
+
         self.read(|state| check_names(state, &start, &response.images)).await?.map_err(
             |problem| {
                 Status::failed_precondition(format!(
@@ -94,10 +96,12 @@ impl ImageService for Api {
                 ))
             },
         )?;
+
         let mut items = Vec::new();
         for image in response.images {
             items.push(self.announce(node.clone(), image, None).await?);
         }
+
         Ok(Response::new(wire::ImportImageResponse { items }))
     }
 
@@ -105,11 +109,13 @@ impl ImageService for Api {
         let wire::TagImageRequest { name, target, validate_only } = request.into_inner();
         self.authorize_images([&name, &target], WriteOptions::idempotent(validate_only).detail())
             .await?;
+
         let (image, (node, mut agent)) = self.holder(&name).await?;
         let tagged = StoredImage { reference: normalized(&target), ..image };
         if validate_only {
             return Ok(Response::new(unrecorded(tagged)));
         }
+
         let tagged =
             agent.tag(tagged).await.map_err(|status| agent_error(&status, &node))?.into_inner();
         self.announce_as(&target, node, tagged, None).await.map(Response::new)
@@ -123,6 +129,7 @@ impl ImageService for Api {
         let shown = self.find(&self.stale_snapshot(), &image.reference);
         let documents =
             agent.inspect(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
+
         Ok(Response::new(wire::InspectImageResponse {
             image: shown,
             manifest: String::from_utf8_lossy(&documents.manifest).into_owned(),
@@ -188,9 +195,11 @@ impl Api {
             if agents.is_empty() {
                 return Err(no_node(format!("no ready node has image {reference}")));
             }
+
             let Image { reference, digest, size_bytes, .. } = image.clone();
             Ok((StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 }, agents))
         };
+
         self.read(find).await?
     }
 
@@ -306,12 +315,14 @@ fn check_names(
     if images.len() > IMPORTED_NAMES_MAX {
         return Err(format!("more than {IMPORTED_NAMES_MAX} images"));
     }
+
     let names =
         if start.name.is_empty() { &start.names[..] } else { std::slice::from_ref(&start.name) };
     let is_allowed = |image: &&StoredImage| match names {
         [] => state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest),
         names => names.iter().any(|name| normalized(name) == image.reference),
     };
+
     match images.iter().find(|image| !is_allowed(image)) {
         Some(other) => Err(format!(
             "the unexpected image name {:?}; specify the name with --name",
@@ -339,6 +350,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
     let Some(node) = state.ready_nodes().next().map(|node| node.name.clone()) else {
         return warnings;
     };
+
     for container in template
         .containers
         .iter()
@@ -349,6 +361,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
             warnings.push(format!(
                 "image {reference} would be pulled; a dry run does not check that it exists"
             ));
+
             let digest =
                 reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
             let op = Op::ImportImage(ImportedImage {
@@ -361,6 +374,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
             apply(state, state.applied() + 1, &Command::new(unix_ms(), op));
         }
     }
+
     warnings
 }
 

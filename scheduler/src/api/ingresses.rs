@@ -66,6 +66,7 @@ impl Kind for wire::Ingress {
             port: route.port.unwrap_or_default().into(),
             redirect: route.redirect.clone().unwrap_or_default(),
         });
+
         let certificate = site.status().and_then(|status| status.certificate.clone());
         let floating_ip = ingress::task(view.state).and_then(|task| task.floating_ip);
         wire::Ingress {

@@ -64,6 +64,7 @@ impl Kind for wire::IpPool {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let held =
             floating_ips::holders(state).into_iter().filter(|(address, _)| spec.contains(*address));
+
         let status = wire::IpPoolStatus {
             size: count(spec.hosts().count()),
             nodes: count(
@@ -75,6 +76,7 @@ impl Kind for wire::IpPool {
             ),
             tasks: held.map(|(address, task)| (address.to_string(), task.to_string())).collect(),
         };
+
         wire::IpPool {
             metadata: created(object.created_ms),
             spec: Some(spec.write()),

@@ -44,12 +44,14 @@ impl JoinService for Joins {
             let token = state.trust().tokens.get(&id).filter(|token| token.hash == hash);
             token.cloned().ok_or_else(|| refusal_status(TrustError::UnknownToken.into()))
         };
+
         if cluster.handle().view(find).is_err() {
             let busy =
                 |_| Reason::Overloaded.status("too many joins with unknown tokens; try again");
             let _permit = self.catch_ups.try_acquire().map_err(busy)?;
             find(&self.api.snapshot().await?)?;
         }
+
         let node: NodeName = parse_field(&name, "name")?;
         let key = requested_key(&request)
             .map_err(|_| invalid("request", "must be signed by a P-256 key"))?;
@@ -57,6 +59,7 @@ impl JoinService for Joins {
         let (state, _) = self.api.write(Op::ChangeTrust(join), WriteOptions::default()).await?;
         let labels =
             state.trust().nodes.get(&node).map(|own| own.labels.clone()).unwrap_or_default();
+
         let scheduler = find(&state)?.used_by.and_then(|used| used.scheduler_id);
         let scheduler = scheduler.map(|id| self.setup(&state, id)).transpose()?;
         if scheduler.is_some() && !scheduler_address.is_empty() {
@@ -66,6 +69,7 @@ impl JoinService for Joins {
             let added = tokio::spawn(async move { api.add(request).await }).await;
             added.map_err(|error| Status::internal(error.to_string()))??;
         }
+
         let oldest = state.nodes().values().min_by_key(|one| one.registered_ms);
         Ok(Response::new(JoinResponse {
             encrypted: oldest.is_some_and(|one| !one.info.capabilities.public_key.is_empty()),

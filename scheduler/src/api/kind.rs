@@ -148,10 +148,12 @@ impl<'a> View<'a> {
         let mut object = K::render(self, record);
         let metadata = object.metadata_mut();
         metadata.name = K::name_of(id);
+
         let within = K::IS_NAMESPACED.then(|| K::namespace(self.state, id)).flatten();
         metadata.namespace = within.filter(|name| name != namespace::DEFAULT).unwrap_or_default();
         metadata.labels.clone_from(K::labels(self.state, record));
         metadata.etag = self.state.etag(&K::change(id)).unwrap_or_default();
+
         object
     }
 }
@@ -180,6 +182,7 @@ impl<K: Kind> Selection<K> {
                 format!("unknown field {unknown:?}; the fields are {}", known.join(", ")),
             ));
         }
+
         let (namespaces, filter) = filter.partition(NAMESPACE);
         Ok(Selection { labels, namespaces, filter, visible: None, kind: PhantomData })
     }
@@ -200,6 +203,7 @@ impl<K: Kind> Selection<K> {
                 own.join(", ")
             )));
         }
+
         Ok(Selection { visible, ..self })
     }
 
@@ -209,6 +213,7 @@ impl<K: Kind> Selection<K> {
             Some(read.map_or_else(|| K::name_of(id), |(_, read)| read(record)))
                 .filter(|value| !value.is_empty())
         };
+
         K::is_shown(record)
             && (self.visible.is_none() || K::namespace(state, id).is_some())
             && self.admits_namespace(state, id)
@@ -252,6 +257,7 @@ impl<K: Kind> Selection<K> {
         if token.is_empty() {
             return Ok(None);
         }
+
         let last = BASE64
             .decode(token)
             .ok()
@@ -291,10 +297,12 @@ impl Api {
         let id = K::id(name)?;
         let state = self.snapshot().await?;
         self.check_visible::<K>(&state, &id)?;
+
         let turn = self.turn().await;
         let mut found = self.find(&state, &id).ok_or_else(|| K::not_found(id))?;
         drop((state, turn));
         K::enrich(self, std::slice::from_mut(&mut found)).await;
+
         Ok(Response::new(found))
     }
 
@@ -318,6 +326,7 @@ impl Api {
         let bytes_max = if self.is_tenant() { TENANT_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX };
         let mut items = Vec::<K>::new();
         let mut bytes = 0;
+
         let mut next = String::new();
         let mut view = View::new(self, &state);
         let mut last = None;
@@ -327,15 +336,19 @@ impl Api {
                     last.map(|last: &K::Id| selection.token(&last.to_string())).unwrap_or_default();
                 break;
             }
+
             let object: K = view.render(id, record);
             bytes += object.encoded_len();
             last = Some(id);
+
             items.push(object);
         }
+
         drop(turn);
         if !allow_stale {
             K::enrich(self, &mut items).await;
         }
+
         Ok((items, next, state.applied()))
     }
 
@@ -355,6 +368,7 @@ impl Api {
         let mut applied = raft.subscribe_applied();
         let mut status = raft.subscribe_status();
         self.check_visible::<K>(&self.snapshot().await?, &id)?;
+
         loop {
             let turn = self.turn().await;
             let checking = Instant::now();
@@ -365,11 +379,13 @@ impl Api {
                     Err(K::not_found(id))
                 };
             };
+
             let verdict = match object.condition(condition) {
                 Some(found) => judge(&object, found),
                 None if is_deletion => Verdict::Pending("it still exists".into()),
                 None => return Err(unknown_condition(&object, condition)),
             };
+
             let subject = K::change(&id);
             match verdict {
                 Verdict::Met(_) => return Ok(Response::new(object)),
@@ -383,10 +399,12 @@ impl Api {
                 }
                 Verdict::Pending(_) => {}
             }
+
             drop(turn);
             let left = || timeout.saturating_sub(started.elapsed());
             // However busy the cluster is, a waiter takes at most a tenth of a CPU.
             sleep(WAIT_PAUSE_MIN.max(10 * checking.elapsed()).min(left())).await;
+
             // Cancel safe: all arms only wait. The senders live as long as `raft`.
             tokio::select! {
                 _ = applied.changed() => {}
@@ -395,6 +413,7 @@ impl Api {
                 () = sleep(RECHECK_INTERVAL), if is_volatile => {}
                 () = sleep(left()) => {}
             }
+
             self.require_leader().await?;
         }
     }
@@ -570,6 +589,7 @@ mod tests {
         assert!(
             Selection::<wire::Volume>::parse("", "node=a").unwrap().parse_token(&token).is_err()
         );
+
         for forged in ["x", "AAAA", &token[1..], &format!("{token}A")] {
             assert!(tasks("node=a").parse_token(forged).is_err(), "{forged}");
         }

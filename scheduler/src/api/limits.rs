@@ -27,6 +27,7 @@ pub async fn check_request(request: Request) -> Result<Request, Response> {
         "/dray.v1.WorkloadService/ApplyWorkload" => nested_messages::<ApplyWorkloadRequest>,
         _ => return Ok(request),
     };
+
     let (head, body) = request.into_parts();
     let too_large = |_| {
         Status::out_of_range(format!(
@@ -34,10 +35,12 @@ pub async fn check_request(request: Request) -> Result<Request, Response> {
             REQUEST_BYTES_MAX >> 20
         ))
     };
+
     let bytes = to_bytes(body, HEADER_BYTES + REQUEST_BYTES_MAX)
         .await
         .map_err(too_large)
         .map_err(Status::into_http)?;
+
     let problem = match only_message(&bytes).and_then(count) {
         Some(..=MESSAGES_MAX) => return Ok(Request::from_parts(head, bytes.into())),
         Some(_) => format!("has more than {MESSAGES_MAX} parts; apply fewer objects at once"),

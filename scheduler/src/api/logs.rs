@@ -52,11 +52,13 @@ impl Api {
             if request.follow {
                 tokio::time::sleep(REOPEN_DELAY).await;
             }
+
             // The log is unavailable while the task is between nodes.
             if let Ok(log) = self.open_log(&request).await {
                 copy(log, &mut request, &out).await?;
             }
         }
+
         Ok(())
     }
 }

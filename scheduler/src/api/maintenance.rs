@@ -48,6 +48,7 @@ impl MaintenanceService for Api {
         for name in &request.nodes {
             state.require_node(&parse_field(name, "nodes")?).map_err(refusal_status)?;
         }
+
         let is_named = |name: &str| {
             request.nodes.is_empty() || request.nodes.iter().any(|named| named == name)
         };
@@ -58,6 +59,7 @@ impl MaintenanceService for Api {
         let nodes = order(&state, selected.filter(|node| !node.deleting));
         let start =
             Op::Maintain(MaintenanceChange::Start { spec: spec.clone(), nodes: nodes.clone() });
+
         let seen = self.observe_for_maintenance(true).await;
         let check = move || {
             let blockers: Vec<_> =
@@ -71,6 +73,7 @@ impl MaintenanceService for Api {
         let (blockers, stopped) = tokio::task::spawn_blocking(check)
             .await
             .map_err(|error| Status::internal(error.to_string()))?;
+
         let wire::StartMaintenanceRequest { request_id, validate_only, .. } = request;
         // A retry of the request that has started the maintenance finds its first node draining, or
         // down.
@@ -81,6 +84,7 @@ impl MaintenanceService for Api {
         {
             return Err(refusal_status(Refusal::Maintenance { problem: problem.clone() }));
         }
+
         let mut started =
             render(&self.write(start, WriteOptions { request_id, validate_only }).await?.0)?;
         if validate_only {
@@ -91,6 +95,7 @@ impl MaintenanceService for Api {
                 machine.stopped_tasks = stopped.iter().map(ToString::to_string).collect();
             }
         }
+
         Ok(Response::new(started))
     }
 
@@ -134,6 +139,7 @@ impl ShutdownService for Api {
             let op = Op::DrainWithin { node: node.clone(), within, is_shutdown: true };
             state = self.write(op, WriteOptions::default()).await?.0;
         }
+
         let (ended, message) =
             shutdown_progress(&state, state.require_node(&node).map_err(refusal_status)?);
         Ok(Response::new(DrainSelfResponse { ended, message }))
@@ -149,6 +155,7 @@ impl Api {
         let healthy = statuses
             .iter()
             .filter(|status| status.reachable && status.applied + LAG_MAX >= applied);
+
         Observation {
             leader: self.cluster.handle().status().leader.unwrap_or_default(),
             healthy: healthy.map(|status| status.id).collect(),
@@ -184,6 +191,7 @@ fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec,
         }
         (true, _) => return Err(invalid("command", "can't be combined with `upgrade`")),
     };
+
     let or = |given: Option<prost_types::Duration>, default| {
         given.map_or(default, |_| Duration::from_millis(given.ms()))
     };
@@ -191,6 +199,7 @@ fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec,
     if step_timeout < Duration::from_secs(1) {
         return Err(invalid("step_timeout", "must be at least 1s"));
     }
+
     Ok(MaintenanceSpec {
         command,
         reboot: request.reboot,
@@ -208,12 +217,14 @@ fn render(state: &State) -> Result<wire::Maintenance, Status> {
         refusal_status(Refusal::UnknownObject { key: "maintenance/latest".into() })
     })?;
     let current = maintenance.current();
+
     let machine = |name| {
         let step = match maintenance.pending.contains(name) {
             false => wire::MaintenanceStep::Done,
             true if current == Some(name) => render_step(maintenance.step),
             true => wire::MaintenanceStep::Waiting,
         };
+
         wire::MaintenanceMachine {
             node: name.to_string(),
             step: step.into(),
@@ -226,6 +237,7 @@ fn render(state: &State) -> Result<wire::Maintenance, Status> {
             stopped_tasks: Vec::new(),
         }
     };
+
     let with_agent: Vec<u64> =
         state.nodes().values().filter_map(|node| scheduler_on(state, node)).collect();
     Ok(wire::Maintenance {

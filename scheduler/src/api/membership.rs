@@ -32,6 +32,7 @@ impl Api {
             .iter()
             .next()
             .map(|(node, why)| format!("node {node} is trying to connect, but {why}"));
+
         let scheduler = self
             .cluster
             .other_cluster()
@@ -42,11 +43,13 @@ impl Api {
                  --force bootstraps a new cluster, which the nodes of the old one will not join"
             )));
         }
+
         self.audit_without_leader(request.validate_only).await?;
         if created && !request.validate_only {
             self.cluster.handle().bootstrap(self.cluster.address()).await?;
             tracing::info!("bootstrapped the cluster");
         }
+
         Ok(wire::BootstrapClusterResponse { cluster_id: self.cluster.cluster_id(), created })
     }
 
@@ -61,17 +64,20 @@ impl Api {
         if own.cluster_id.is_empty() {
             return Err(ReadError::Uninitialized.into());
         }
+
         let channel = self.cluster.peers().connect(address, ExpectedPeer::AnyScheduler);
         let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
         let other = match self.cluster.fetch_status(channel.clone()).await {
             Err(why) if is_removal(&self.cluster, &why) => return Err(ReadError::Removed.into()),
             fetched => fetched.map_err(|why| unreachable(address, &why))?,
         };
+
         if let Some(problem) =
             misfit(&own, &other, address, self.stale_snapshot().cluster_version())
         {
             return Err(Reason::MembershipRefused.status(problem));
         }
+
         let id = other.id;
         let is_empty = other.cluster_id.is_empty();
         let change = if is_empty {
@@ -79,15 +85,18 @@ impl Api {
         } else {
             MembershipChange::SetAddress { id, address }
         };
+
         // The quorum for the change may include the member that has moved.
         if !is_empty && !request.validate_only {
             self.cluster.peers().announce(id, address);
         }
+
         self.write(Op::ChangeMembership(change), WriteOptions::idempotent(request.validate_only))
             .await?;
         if is_empty && !request.validate_only {
             self.initialize(id, channel).await?;
         }
+
         Ok(other)
     }
 
@@ -99,6 +108,7 @@ impl Api {
             .and_then(Result::ok)
             .ok_or_else(|| Status::internal("failed to encode the state"))?;
         let request = InitializeRequest { snapshot: encoded.bytes.to_vec().into() };
+
         RaftServiceClient::new(channel).initialize(request).await.map(drop).map_err(|status| {
             Reason::MembershipRefused.status(format!(
                 "scheduler {id} was added as a learner, but sending it the cluster's state \
@@ -157,6 +167,7 @@ fn misfit(
     } else {
         return timing_difference(own, other);
     };
+
     Some(problem)
 }
 
@@ -183,6 +194,7 @@ mod tests {
             ..Default::default()
         };
         let own = VoterStatus { id: 1, cluster_id: "c".into(), ..fitting.clone() };
+
         let check = |edit: fn(&mut VoterStatus), word: Option<&str>| {
             let mut other = fitting.clone();
             edit(&mut other);
@@ -199,6 +211,7 @@ mod tests {
         check(|other| other.address = "10.0.0.3:7000".into(), Some("`advertise`"));
         check(|other| other.cluster_cidr = "10.1.0.0/16".into(), Some("cluster_cidr"));
         check(|other| other.cluster_version = 0, Some("install the release"));
+
         check(|other| other.lease_ms = 7, Some("[timing]"));
     }
 }

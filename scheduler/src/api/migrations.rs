@@ -116,6 +116,7 @@ impl Api {
                 reason: USER_REASON.into(),
                 chosen: chosen.clone(),
             };
+
             let refused = match self.start_migrations(op, options.clone()).await {
                 Err(refused)
                     if matches!(refused.code(), Code::FailedPrecondition | Code::Aborted) =>
@@ -124,10 +125,12 @@ impl Api {
                 }
                 done => return done,
             };
+
             let again = self.choose_targets(&params).await?;
             if attempts == TARGET_SELECTION_ATTEMPTS_MAX || again == chosen {
                 return Err(refused);
             }
+
             chosen = again;
             attempts += 1;
         }
@@ -142,6 +145,7 @@ impl Api {
         let CreateMigrationParams { tasks, target: None, overrides } = params else {
             return Ok(None);
         };
+
         let loads = usage::loads(&self.cluster).await;
         let choose = |state: &State| {
             choose_targets(ClusterSnapshot::with_loads(state, &loads), tasks, overrides)
@@ -201,6 +205,7 @@ impl Kind for wire::Migration {
                 _ => {}
             }
         }
+
         touched
     }
 
@@ -210,6 +215,7 @@ impl Kind for wire::Migration {
             phase: wire::MigrationPhase::from(phase).into(),
             at: from_ms(at_ms),
         };
+
         wire::Migration {
             metadata: created(m.history.first().map_or(0, |first| first.at_ms)),
             group: text(m.group.as_ref()),

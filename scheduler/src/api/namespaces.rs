@@ -69,6 +69,7 @@ impl Kind for wire::Namespace {
             }
             _ => None,
         });
+
         touched.map(|name| key(ObjectSpec::NAMESPACE, name)).collect()
     }
 

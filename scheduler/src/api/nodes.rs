@@ -77,6 +77,7 @@ impl NodeService for Api {
             request.into_inner();
         let named = remove.iter().map(|key| (key.clone(), String::new())).chain(set.clone());
         check_violations(label_violations(&named.collect()))?;
+
         let set = set.into_iter().map(|(key, value)| (key, Some(value)));
         let changes = remove.into_iter().map(|key| (key, None)).chain(set).collect();
         self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| {
@@ -97,6 +98,7 @@ impl NodeService for Api {
                 ),
             ));
         }
+
         let add = add.into_iter().collect();
         let remove = remove.into_iter().collect();
         self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| {
@@ -133,10 +135,12 @@ impl NodeService for Api {
         };
         let op = if_match(wire::Node::change(&name), &etag, op);
         self.read_barrier().await?;
+
         let loads = usage::loads(&self.cluster).await;
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
         let DrainPlan { leaving, blocked, fallbacks, transfers } =
             plan_drain(ClusterSnapshot::with_loads(&state, &loads), &name);
+
         Ok(Response::new(wire::DrainNodeResponse {
             node: self.find(&state, &name),
             migrating: leaving.into_iter().map(String::from).collect(),
@@ -167,6 +171,7 @@ impl Api {
         let response =
             self.agents.peer_client(node, address)?.connections(ConnectionsRequest {}).await;
         let mut response = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
+
         let all = state
             .tasks()
             .values()
@@ -174,11 +179,13 @@ impl Api {
             .chain(floating_ips::holders(state));
         let names: BTreeMap<_, _> =
             all.map(|(address, task)| (address.to_string(), task)).collect();
+
         for connections in &mut response.items {
             if let Some(name) = names.get(&connections.task) {
                 connections.task = name.to_string();
             }
         }
+
         Ok(response)
     }
 }
@@ -231,10 +238,12 @@ impl Kind for wire::Node {
             _ => None,
         });
         let mut touched: BTreeSet<NodeName> = changed.collect();
+
         // A change doesn't say which node's reservations a task or migration has left.
         if changes.iter().any(|change| matches!(change, Change::Task(_) | Change::Migration(_))) {
             touched.extend(state.nodes().keys().cloned());
         }
+
         touched
     }
 
@@ -288,6 +297,7 @@ impl Kind for wire::Node {
                 });
             }
         });
+
         added.await;
     }
 }

@@ -47,6 +47,7 @@ impl Api {
         let overrides = read_overrides(request.policy.unwrap_or_default())?;
         let migration_request =
             MigrationRequest { task: &task, target: target.as_ref(), overrides: &overrides };
+
         // As in `migrate`, usage metrics help to choose a target but never override the user's
         // choice.
         let loads = if target.is_none() {
@@ -54,6 +55,7 @@ impl Api {
         } else {
             Default::default()
         };
+
         match self
             .read(|state| {
                 prepare_preflight(&ClusterSnapshot::with_loads(state, &loads), migration_request)
@@ -89,6 +91,7 @@ impl Api {
             let response = tokio::time::timeout(PREFLIGHT_TIMEOUT, agent.preflight(request)).await;
             response.map_err(|_| Status::deadline_exceeded("timed out"))?
         };
+
         let (mut findings, estimate) = match inspection.await {
             Ok(response) => {
                 let response = response.into_inner();
@@ -97,6 +100,7 @@ impl Api {
             Err(status) => (vec![inspection_failed(&migration.source, &status)], None),
         };
         findings.extend(scheduler_finding);
+
         wire::PreflightMigrationResponse {
             task,
             source: migration.source.into(),
@@ -116,6 +120,7 @@ fn prepare_preflight(
     let migration = check_migration(snapshot, migration_request)?;
     let address = |name| state.require_node(name).map(|node| node.info.peer_address);
     let epoch = state.task(migration_request.task).map(|task| task.epoch.0).unwrap_or_default();
+
     let request = PreflightRequest {
         task: migration_request.task.to_string(),
         epoch,
@@ -123,10 +128,12 @@ fn prepare_preflight(
         target: migration.target.to_string(),
         target_address: address(&migration.target)?.to_string(),
     };
+
     let kernel = |name| state.node(name).map(|node| node.info.capabilities.kernel.as_str());
     let scheduler_finding = kernel(&migration.target)
         .zip(kernel(&migration.source))
         .and_then(|(target, source)| older_kernel_warning(target, source));
+
     Ok(SourcePreflight {
         source_address: address(&migration.source)?,
         migration,

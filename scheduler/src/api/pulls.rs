@@ -127,11 +127,13 @@ impl Api {
         if policy == PullPolicy::Never {
             return Ok(None);
         }
+
         let request = wire::PullImageRequest {
             name: image.clone(),
             if_missing: policy != PullPolicy::Always,
             ..Default::default()
         };
+
         let pulled_for = self.is_tenant().then(|| namespace.to_owned());
         let mut events = match self.pull(request, pulled_for).await {
             Err(status) if Reason::of(&status) == Some(Reason::NoNodes) => {
@@ -142,6 +144,7 @@ impl Api {
             }
             events => events?,
         };
+
         while let Some(wire::ImageEvent { event }) = events.try_next().await? {
             let mut pull = wire::PullProgress { image: image.clone(), ..Default::default() };
             match event {
@@ -160,6 +163,7 @@ impl Api {
                 None => {}
             }
         }
+
         Err(Reason::ImageRefused.status("the node ended the pull without an image; try again"))
     }
 
@@ -177,6 +181,7 @@ impl Api {
             let push = push.clone();
             async move { agent.push(push).await }
         });
+
         Ok(Box::pin(progress.map_ok(|(_, event)| render_event(event))))
     }
 
@@ -286,6 +291,7 @@ fn peers(state: &State, puller: &NodeName, reference: &str) -> Vec<String> {
     images.sort_by_cached_key(|image| {
         (repository(&image.reference) != wanted, Reverse(image.imported_ms))
     });
+
     let mut peers: Vec<&dray_model::Node> = Vec::new();
     for image in images {
         if peers.len() < LAYER_PEERS_MAX
@@ -295,6 +301,7 @@ fn peers(state: &State, puller: &NodeName, reference: &str) -> Vec<String> {
             peers.extend(holders.find(|node| node.is_ready()));
         }
     }
+
     peers.iter().map(|peer| peer.info.peer_address.to_string()).collect()
 }
 

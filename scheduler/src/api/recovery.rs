@@ -40,6 +40,7 @@ impl Api {
             Some(_) => self.authorize(&[], "").await?,
             None => self.audit_without_leader(false).await?,
         }
+
         let cluster = self.cluster.clone();
         let file =
             blocking(move || state_backup::create(&cluster)).await.map_err(Status::internal)?;
@@ -59,6 +60,7 @@ impl Api {
         else {
             return Err(invalid("start", "is required"));
         };
+
         if let Some(own) = self.cluster.handle().cluster_id() {
             return Err(Reason::RecoveryRefused.status(format!(
                 "scheduler {} has the data of cluster {own}, which a restore would overwrite; if \
@@ -66,6 +68,7 @@ impl Api {
                 self.cluster.id()
             )));
         }
+
         self.check_is_local()?;
         let cluster = self.cluster.clone();
         let mut file = receive(messages).await?;
@@ -75,6 +78,7 @@ impl Api {
         self.check_key_is_current(&backup.state).await?;
         self.check_members_are_gone(backup.state.members(), summary.cluster).await?;
         self.audit_without_leader(start.validate_only).await?;
+
         let removed_schedulers = self.others(backup.state.members());
         if !start.validate_only {
             self.cluster.handle().restore(backup, self.cluster.address()).await.map_err(refused)?;
@@ -84,6 +88,7 @@ impl Api {
                 "restored a backup; the cluster is on hold"
             );
         }
+
         let cluster_id = summary.cluster.to_string();
         let backup_time = from_ms(summary.created_ms);
         Ok(wire::RestoreClusterResponse { cluster_id, backup_time, removed_schedulers })
@@ -152,6 +157,7 @@ None => Ok(()),
             };
             has_data.then_some(*address)
         };
+
         match join_all(others.iter().map(serves)).await.into_iter().flatten().next() {
             Some(address) => Err(Reason::RecoveryRefused.status(format!(
                 "the scheduler at {address} still has the cluster's data, which is newer than a \
@@ -175,6 +181,7 @@ None => Ok(()),
         {
             return Err(Reason::RecoveryRefused.status(problem));
         }
+
         self.audit_without_leader(validate_only).await?;
         if !validate_only {
             self.cluster.handle().recover(self.cluster.address()).await.map_err(refused)?;
@@ -183,6 +190,7 @@ None => Ok(()),
                  hold"
             );
         }
+
         Ok(wire::RecoverClusterResponse {
             id: self.cluster.id(),
             removed_schedulers: self.others(&members),
@@ -210,6 +218,7 @@ fn recovery_blocker(
                 .into(),
         );
     }
+
     let last = |one: &VoterStatus| (one.last_term, one.last_index);
     let newer = survivors().filter(|one| last(one) > last(own)).max_by_key(|one| last(one))?;
     Some(format!(

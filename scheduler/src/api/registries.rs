@@ -39,22 +39,26 @@ impl RegistryService for Api {
         let given = required(settings, "settings")?;
         let given = RegistrySettings { host: registry_name(&given.host), ..given };
         settings::check(&given)?;
+
         self.authorize(
             &[format!("registry/{}", given.host)],
             WriteOptions::idempotent(validate_only).detail(),
         )
         .await?;
+
         let new = if replace {
             given.clone()
         } else {
             settings::merged(&given, &self.stored(&given.host).await?)
         };
+
         // Only a newly given password is verified, so a mirror can be configured while the registry
         // is down.
         let tried =
             RegistrySettings { password: given.password, ..self.with_defaults(&new).await? };
         let response = self.check_registry(tried).await?;
         self.store(&new, validate_only).await?;
+
         Ok(response)
     }
 
@@ -137,6 +141,7 @@ impl Api {
             })
         };
         self.write(op, WriteOptions::idempotent(validate_only)).await?;
+
         Ok(())
     }
 }

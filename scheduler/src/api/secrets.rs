@@ -189,6 +189,7 @@ impl NodeSecretService for Api {
                 .may_fetch(&node, &source)
                 .then(|| state.secret(&source.id)?.version(&source).cloned())
         });
+
         let denied = || {
             auth::denied(format!(
                 "no task on {node} uses {} {}",
@@ -222,6 +223,7 @@ impl Api {
         if let Some(key) = source.key.as_ref().filter(|key| !values.contains_key(*key)) {
             return Err(Reason::NotFound.status(format!("{id} has no key {key:?}")));
         }
+
         let values =
             source.select(&values).map(|(key, value)| (key.clone(), value.clone())).collect();
         let entries = self.cluster.vault().open(id, &values)?;

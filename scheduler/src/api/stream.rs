@@ -52,6 +52,7 @@ where
             () = queue.closed() => {}
         }
     });
+
     // A producer that has panicked or was dropped at shutdown must not look as if it had finished.
     let interrupted = stream::once(task).filter_map(|ended| {
         std::future::ready(

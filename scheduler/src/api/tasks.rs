@@ -77,6 +77,7 @@ impl Kind for wire::Task {
                 _ => {}
             }
         }
+
         touched
     }
 
@@ -89,12 +90,14 @@ impl Kind for wire::Task {
             }
             (message, _) => message,
         };
+
         let mut conditions = conditions::of_task(state, task);
         for pending in
             conditions.iter_mut().filter(|one| one.kind == READY && !one.status && !one.failed)
         {
             pending.message.clone_from(&message);
         }
+
         wire::Task {
             metadata: created(task.created_ms),
             workload: task.id.workload.to_string(),
@@ -174,5 +177,6 @@ fn render_containers(state: &State, task: &Task) -> Vec<wire::ContainerStatus> {
             ..reported.cloned().map(Into::into).unwrap_or_default()
         }
     };
+
     template.into_iter().flat_map(|template| &template.containers).map(render).collect()
 }

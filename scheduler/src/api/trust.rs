@@ -41,10 +41,12 @@ impl TrustService for Api {
                 wire::JoinTokenKind::Scheduler => JoinTokenKind::Scheduler,
                 wire::JoinTokenKind::Reusable => JoinTokenKind::Reusable,
             };
+
         let node = parse_optional(&node, "node")?;
         if node.is_some() && kind == JoinTokenKind::Reusable {
             return Err(invalid("node", "must be empty for a reusable token"));
         }
+
         let lifetime_ms = lifetime.map_or(LIFETIME_DEFAULT_MS, |_| lifetime.ms());
         if !LIFETIMES_MS.contains(&lifetime_ms) {
             return Err(invalid("lifetime", "must be between 1 second and 1 year"));
@@ -52,11 +54,13 @@ impl TrustService for Api {
         if labels.len() > LABELS_MAX {
             return Err(invalid("labels", format!("must have at most {LABELS_MAX} entries")));
         }
+
         check_violations(label_violations(&labels))?;
         let secret = generate(&SystemRandom::new())
             .map_err(|_| Status::internal("failed to generate a token"))?;
         let schedulers = addresses(&self.snapshot().await?);
         let key = self.cluster.vault().key();
+
         let text = join::JoinToken::new(
             self.cluster.cluster_id(),
             schedulers,
@@ -65,6 +69,7 @@ impl TrustService for Api {
         );
         let text = text.map_err(|error| Status::internal(error.to_string()))?;
         let (id, hash) = join::identify(text.secret());
+
         let token = JoinToken {
             hash,
             kind,
@@ -74,6 +79,7 @@ impl TrustService for Api {
             used_by: None,
         };
         let shown = render_token(&id, &token);
+
         self.change_trust(
             TrustChange::CreateToken { id, token },
             WriteOptions::idempotent(validate_only),
@@ -103,11 +109,13 @@ impl TrustService for Api {
         if id.len() != join::ID_CHARS {
             return Err(invalid("id", "must be an ID that `clusterctl join-token list` shows"));
         }
+
         self.change_trust(
             TrustChange::DeleteToken { id },
             WriteOptions { request_id, validate_only },
         )
         .await?;
+
         Ok(Response::new(wire::DeleteJoinTokenResponse {}))
     }
 
@@ -123,12 +131,14 @@ impl TrustService for Api {
         if !expected.is_empty() && expected != text && enrollment.is_some() {
             return Err(refusal_status(TrustError::ClaimsChanged { node }.into()));
         }
+
         let claims = enrollment.and_then(|one| one.claims).map(Box::new);
         self.change_trust(
             TrustChange::Approve { node, claims },
             WriteOptions::idempotent(validate_only),
         )
         .await?;
+
         Ok(Response::new(wire::ApproveNodeResponse { claims: text }))
     }
 
@@ -165,6 +175,7 @@ impl TrustService for Api {
                  (`clusterctl token create`), or a scheduler's Unix socket",
             ));
         }
+
         let validate_only = request.get_ref().validate_only;
         let vault = self.cluster.vault();
         let key = vault.seal_next_key().map_err(|error| Status::internal(format!("{error:#}")))?;
@@ -178,12 +189,14 @@ impl TrustService for Api {
             return Err(Reason::ClusterKey
                 .status("the schedulers don't all use the newest key yet; try again"));
         }
+
         let number = state.trust().key_number() + 1;
         let installed = async {
             while !validate_only && vault.key().number() < number {
                 sleep(INSTALL_TIMEOUT / 200).await;
             }
         };
+
         let unsaved = |_| {
             Reason::ClusterKey.status(
                 "the rotation has started, but this scheduler failed to save the key; see its log",
@@ -218,6 +231,7 @@ fn render_token(id: &str, token: &JoinToken) -> wire::JoinToken {
         JoinTokenKind::Scheduler => wire::JoinTokenKind::Scheduler,
         JoinTokenKind::Reusable => wire::JoinTokenKind::Reusable,
     };
+
     wire::JoinToken {
         id: id.into(),
         kind: kind.into(),

@@ -39,14 +39,17 @@ impl Api {
         };
         let responses =
             join_all(nodes.iter().map(|node| self.history_on(&state, node, request.clone()))).await;
+
         if let Some(Err(status)) =
             responses.first().filter(|_| responses.iter().all(Result::is_err))
         {
             return Err(status.clone());
         }
+
         let mut samples: Vec<UsageSample> = responses.into_iter().flatten().flatten().collect();
         samples.retain(|sample| sample.at.ms() >= since_ms);
         samples.sort_by_key(|sample| sample.at.ms());
+
         Ok(samples)
     }
 

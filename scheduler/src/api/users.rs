@@ -74,12 +74,14 @@ impl UserService for Api {
         {
             return Err(invalid("lifetime", "must be between 1 second and 10 years"));
         }
+
         if description.len() > DESCRIPTION_BYTES_MAX {
             return Err(invalid(
                 "description",
                 format!("must be at most {DESCRIPTION_BYTES_MAX} bytes"),
             ));
         }
+
         let random = generate(&SystemRandom::new())
             .map_err(|_| Status::internal("failed to generate a token"))?;
         let (id, text) = new_token(&name, random.expose());
@@ -94,6 +96,7 @@ impl UserService for Api {
         let (state, _) =
             self.write(Op::CreateToken(token), WriteOptions::idempotent(validate_only)).await?;
         let token = state.user_named(&name).and_then(|user| user.status.get(&id)?.as_token());
+
         Ok(Response::new(wire::CreateTokenResponse {
             token: token.map(|token| render_token(&id, token)),
             text: if validate_only { String::new() } else { text },
@@ -142,6 +145,7 @@ impl UserService for Api {
             .as_ref()
             .ok_or_else(|| Status::internal("the call has no user"))?
             .identity();
+
         Ok(Response::new(wire::Identity {
             user: identity.name.clone(),
             roles: identity.spec.clone().write().roles,
@@ -171,6 +175,7 @@ impl AccessService for Api {
         };
         let credential =
             credential.map_err(|error| Reason::Unauthenticated.status(error.to_string()))?;
+
         let claim = Claim {
             credential,
             address: None,
@@ -179,6 +184,7 @@ impl AccessService for Api {
             is_without_admin: false,
         };
         Caller::authenticate(&self.cluster, &self.audit, claim)?.check_call()?;
+
         Ok(Response::new(CheckMetricsAccessResponse {}))
     }
 }
@@ -199,6 +205,7 @@ impl Kind for wire::User {
             .filter_map(|(id, entry)| Some(render_token(id, entry.as_token()?)));
         let mut tokens: Vec<_> = tokens.collect();
         tokens.sort_by_key(|token| token.created_at.ms());
+
         wire::User {
             metadata: created(object.created_ms),
             spec: object.definition.spec.as_user().map(|spec| spec.clone().write()),

@@ -61,6 +61,7 @@ impl VolumeService for Api {
             request.into_inner();
         let id = wire::Volume::id(&name)?;
         let to: VolumeId = parse_field(&to, "to")?;
+
         let op = if_match(
             wire::Volume::change(&id),
             &etag,
@@ -92,6 +93,7 @@ impl VolumeService for Api {
         let task: TaskId = parse_field(&task, "task")?;
         let op = Op::ForceFailover { task: task.clone() };
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
+
         let items = state
             .volumes()
             .of_slot(&task)
@@ -116,6 +118,7 @@ impl VolumeService for Api {
         let Some(Message::Start(wire::ImportVolumeStart { name })) = first else {
             return Err(missing("start"));
         };
+
         let (task, id) = parse_selection(&name)?;
         self.authorize(&[format!("volume/{name}")], "").await?;
         let state = self.snapshot().await?;
@@ -123,8 +126,10 @@ impl VolumeService for Api {
         let created_ms = state.clock_ms();
         check_namespace(&state, task.namespace()).map_err(refusal_status)?;
         drop(state);
+
         let (node, address, max_bytes) = target
             .ok_or_else(|| no_node("no node is ready to import the volume; start a node agent"))?;
+
         // Use the wall clock as a unique number: other imports, also on other schedulers, may start
         // before the Raft log advances.
         let since = dray_linux::clock::unix_time();
@@ -137,6 +142,7 @@ impl VolumeService for Api {
             created_ms,
             number,
         };
+
         let (messages, broken) =
             forward_until_error(RequestMessage::Start(start), file.map(to_store_message), |_| {
                 Ok(())
@@ -147,6 +153,7 @@ impl VolumeService for Api {
         let stored = broken.finish(response, &node)?.volumes;
         let volumes = stored.iter().map(imported).collect::<Result<Vec<_>, _>>()?;
         let dirs: Vec<VolumeDir> = volumes.iter().map(|volume| volume.dir.clone()).collect();
+
         let written = self
             .write(Op::ImportVolume { node: node.clone(), volumes }, WriteOptions::default())
             .await;
@@ -157,6 +164,7 @@ impl VolumeService for Api {
                 .write(Op::DiscardImport { node, dirs: dirs.clone() }, WriteOptions::default())
                 .await;
         }
+
         let (state, _) = written?;
         let imported =
             state.volumes().all_of_slot(&task).filter(|volume| dirs.contains(&volume.dir));
@@ -180,6 +188,7 @@ impl Api {
             self.audit_access(format!("volume/{}", volume.id), "Export", format!("from {node}"))
                 .await?;
         }
+
         let dirs =
             volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
         let request = internal::ReadVolumesRequest { dirs: dirs.collect() };
@@ -272,6 +281,7 @@ fn import_target(state: &State, slot: &TaskId) -> Option<(NodeName, SocketAddr, 
     let best = state.ready_nodes().max_by_key(|node| {
         (others.contains(&&node.name), node.is_schedulable(), state.free(node).disk_bytes)
     })?;
+
     // A sparse volume, which reserves less than its size, can be restored even if no node could
     // reserve the full size.
     let sparse = state

@@ -54,10 +54,12 @@ impl Api {
             );
             return Err(Reason::Compacted.status(message));
         }
+
         let api = self.clone();
         let sent = BTreeMap::new();
         let volatile = BTreeSet::new();
         let is_catching_up = after_index > 0;
+
         Ok(produce(move |out| {
             Watch {
                 api,
@@ -98,6 +100,7 @@ impl<K: Kind, M> Watch<K, M> {
         // The leader may have been lost since the read barrier.
         status.mark_changed();
         self.start().await?;
+
         let mut recheck_at = Instant::now();
         loop {
             let (state, changes) = raft.view_with_ring(|state, ring| {
@@ -108,15 +111,18 @@ impl<K: Kind, M> Watch<K, M> {
             let mut ids = K::affected(&state, &changes.iter().collect());
             let index = state.applied();
             drop((state, changes));
+
             let is_recheck = Instant::now() >= recheck_at;
             if is_recheck {
                 ids.extend(self.volatile.iter().cloned());
             }
+
             let busy = self.send(ids.into_iter().collect(), index).await?;
             self.is_catching_up = false;
             if is_recheck {
                 recheck_at = Instant::now() + RECHECK_INTERVAL.max(10 * busy);
             }
+
             // Leave at least half of a CPU to others.
             sleep(busy).await;
             // Cancel safe: all arms only wait. The senders live as long as `raft`.
@@ -126,6 +132,7 @@ impl<K: Kind, M> Watch<K, M> {
                 () = self.api.cluster.clone().until_stale(STALENESS_MAX) => {}
                 () = sleep_until(recheck_at), if !self.volatile.is_empty() => {}
             }
+
             self.api.require_leader().await?;
         }
     }
@@ -138,6 +145,7 @@ impl<K: Kind, M> Watch<K, M> {
             .cluster
             .handle()
             .view_with_ring(|state, ring| (state.clone(), ring.clock_ms_at(self.index)));
+
         if self.is_catching_up {
             for (id, record) in self.selection.records(&state, None) {
                 self.sent.insert(id.clone(), 0);
@@ -145,11 +153,13 @@ impl<K: Kind, M> Watch<K, M> {
             }
             return Ok(());
         }
+
         let ids = self.selection.records(&state, None).map(|(id, _)| id.clone()).collect();
         let index = state.applied();
         drop(state);
         self.send(ids, 0).await?;
         self.index = index;
+
         self.out.send((self.message)(WatchEventType::Synced, None, index)).await
     }
 
@@ -165,16 +175,19 @@ impl<K: Kind, M> Watch<K, M> {
             let updates = self.updates(&self.api.stale_snapshot(), rest.by_ref().take(CHUNK_LEN));
             busy += started.elapsed();
             drop(turn);
+
             for update in updates {
                 if let Some((event, object)) = held.replace(update) {
                     self.out.send((self.message)(event, Some(object), self.index)).await?;
                 }
             }
         }
+
         self.index = index;
         if let Some((event, object)) = held {
             self.out.send((self.message)(event, Some(object), index)).await?;
         }
+
         Ok(busy)
     }
 
@@ -197,6 +210,7 @@ impl<K: Kind, M> Watch<K, M> {
                 updates.extend(record.map(|record| (WatchEventType::Put, view.render(id, record))));
                 continue;
             }
+
             self.volatile.remove(id);
             let Some(record) = record else {
                 if self.sent.remove(id).is_some()
@@ -209,14 +223,17 @@ impl<K: Kind, M> Watch<K, M> {
             if K::is_volatile(state, record, view.now_ms) {
                 self.volatile.insert(id.clone());
             }
+
             let object: K = view.render(id, record);
             let encoded = object.encode_to_vec();
             bytes += encoded.len();
+
             let hash = digest(&encoded);
             if self.sent.insert(id.clone(), hash) != Some(hash) {
                 updates.push((WatchEventType::Put, object));
             }
         }
+
         updates
     }
 }

@@ -79,6 +79,7 @@ impl WorkloadService for Api {
         );
         let mut deleted = deleted.await?;
         deleted.get_mut().status.get_or_insert_default().deleting = true;
+
         Ok(deleted)
     }
 
@@ -111,6 +112,7 @@ impl WorkloadService for Api {
         let id = wire::Workload::id(&name)?;
         let options = WriteOptions { request_id, validate_only };
         self.authorize(&[format!("workload/{id}")], options.detail()).await?;
+
         let containers =
             &state.require_workload(&id).map_err(refusal_status)?.spec.template.containers;
         for container in containers
@@ -119,6 +121,7 @@ impl WorkloadService for Api {
         {
             self.ensure_image(id.namespace(), container, None).await?;
         }
+
         self.update(&name, &etag, options, |name| Op::RestartWorkload { name }).await
     }
 
@@ -249,6 +252,7 @@ fn render_revision((number, revision): (&u64, &Revision)) -> wire::Revision {
         RevisionOrigin::Undo { to } => (wire::RevisionOrigin::Undo, to),
         RevisionOrigin::Rollback { to } => (wire::RevisionOrigin::Rollback, to),
     };
+
     wire::Revision {
         number: *number,
         created_at: from_ms(revision.created_ms),

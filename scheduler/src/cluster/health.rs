@@ -45,6 +45,7 @@ pub async fn report(cluster: Cluster, reporter: HealthReporter) {
         if reported.replace(now) != Some(now) {
             reporter.set_service_status("", now).await;
         }
+
         // Cancel safe: all arms only wait. The senders live as long as `cluster`.
         let _ = tokio::select! {
             changed = status.changed() => changed,

@@ -51,6 +51,7 @@ pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
             return Err(quarantine(data_dir, reason).into());
         }
     }
+
     if logged.is_none() && !own.cluster_id.is_empty() {
         let ids: Vec<_> = members.current().keys().collect();
         tracing::warn!(
@@ -58,6 +59,7 @@ pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
             own.id
         );
     }
+
     let statuses = cluster.statuses().await;
     let mut others = statuses.iter().filter(|other| other.reachable);
     others
@@ -87,6 +89,7 @@ pub fn timing_difference(one: &VoterStatus, other: &VoterStatus) -> Option<Strin
             status.id, status.lease_ms, status.loss_ms
         )
     };
+
     ((one.lease_ms, one.loss_ms) != (other.lease_ms, other.loss_ms)).then(|| {
         format!(
             "{}, but {}, so tasks of a lost node could run twice; use the same [timing] on all \
@@ -114,6 +117,7 @@ pub async fn announce(cluster: &Cluster) -> Removed {
         if refusals.any(|status| is_removal(cluster, status)) {
             return Removed;
         }
+
         let has_moved = members.current().get(&id).is_some_and(|own| own.address != address);
         if has_moved && cluster.handle().status().leader.is_some() {
             let op = Op::ChangeMembership(MembershipChange::SetAddress { id, address });
@@ -121,6 +125,7 @@ pub async fn announce(cluster: &Cluster) -> Removed {
                 tracing::warn!("failed to record this scheduler's new address; retrying: {error}");
             }
         }
+
         sleep(ANNOUNCE_INTERVAL).await;
     }
 }
@@ -135,6 +140,7 @@ mod tests {
             |id, lease_ms, loss_ms| VoterStatus { id, lease_ms, loss_ms, ..VoterStatus::default() };
         let own = status(1, 10, 15);
         assert_eq!(timing_difference(&own, &status(2, 10, 15)), None);
+
         for (lease_ms, loss_ms) in [(11, 15), (10, 16)] {
             let message = timing_difference(&own, &status(2, lease_ms, loss_ms)).unwrap();
             assert!(

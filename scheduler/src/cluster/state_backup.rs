@@ -123,12 +123,14 @@ fn write_if_due(
     {
         return Ok(());
     }
+
     let prefix = prefix(cluster);
     let mut files =
         list(dir, &prefix).with_context(|| format!("failed to list {}", dir.display()))?;
     if files.iter().any(|(written, _)| written.elapsed().is_ok_and(|age| age < *interval)) {
         return Ok(());
     }
+
     let time =
         humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace([':', '-'], "");
     let path = dir.join(format!("{prefix}{time}{EXTENSION}"));
@@ -136,9 +138,11 @@ fn write_if_due(
         .with_context(|| format!("failed to write {}", path.display()))?;
     tracing::info!(path = %path.display(), "backed up the cluster's state");
     files.retain(|(_, other)| *other != path);
+
     for (_, old) in files.iter().rev().skip(keep - 1) {
         std::fs::remove_file(old).with_context(|| format!("failed to remove {}", old.display()))?;
     }
+
     Ok(())
 }
 
@@ -166,6 +170,7 @@ fn list(dir: &Path, prefix: &str) -> std::io::Result<Vec<(SystemTime, PathBuf)>>
             files.push((entry.metadata()?.modified()?, entry.path()));
         }
     }
+
     files.sort();
     Ok(files)
 }

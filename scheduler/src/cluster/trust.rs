@@ -66,6 +66,7 @@ impl Renewer {
             .view(|state| (oldest_trusted(state, key.number()), state.trust().revoked.clone()));
         let lifetime_ms =
             u64::try_from(cluster.certificate_lifetime().as_millis()).unwrap_or(u64::MAX);
+
         // A certificate's expiry is rounded up to a second.
         let is_fresh = (lifetime_ms / 3 * 2..=lifetime_ms + 1000)
             .contains(&self.subject.expires_ms.saturating_sub(time_ms));
@@ -74,6 +75,7 @@ impl Renewer {
         if !is_due && self.sent == trusted {
             return Ok(None);
         }
+
         let mut certificate = String::new();
         if is_due {
             let subject =
@@ -84,6 +86,7 @@ impl Renewer {
             self.subject = subject;
             self.issuer = key.issuer_name();
         }
+
         self.sent = trusted;
         let revoked_keys = revoked.keys().cloned().collect();
         Ok(Some(Renewal { certificate, roots: key.roots_since(oldest), revoked_keys, time_ms }))
@@ -121,14 +124,17 @@ pub fn renew_own(
     credentials.accept_enrolled(move |node, key| {
         handle.view(|state| state.trust().is_enrolled(node, key))
     });
+
     let mut renewer =
         Renewer::new(&credentials.certificate().context("the scheduler has no certificate")?);
     renewer.subject.addresses.push(cluster.address().ip());
+
     let mut renew = move |cluster: &Cluster| {
         credentials.set_time(cluster.now_ms());
         renewer.next(cluster)?.map_or(Ok(()), |renewal| anyhow::Ok(credentials.renew(&renewal)?))
     };
     renew(&cluster)?;
+
     Ok(async move {
         let mut last_error = None;
         loop {
@@ -155,6 +161,7 @@ async fn install_key(cluster: &Cluster) -> anyhow::Result<()> {
         own >= needed,
         "cluster.key has key {own}, but the cluster uses key {needed}; replace the file"
     );
+
     match trust.rotation.filter(|_| own == needed) {
         Some(rotation) => spawn_blocking(move || vault.install(&rotation.key)).await?,
         None => Ok(()),
@@ -187,11 +194,13 @@ async fn advance_rotation(cluster: &Cluster) -> anyhow::Result<()> {
         }
         return Ok(());
     }
+
     for secret in state.secrets() {
         if let Some(change) = cluster.vault().plan_reencrypt(secret, state.trust().key_number())? {
             cluster.propose_as_leader(Op::ChangeTrust(change)).await?;
         }
     }
+
     Ok(())
 }
 
@@ -203,9 +212,11 @@ pub fn rotation_blocker(state: &State, schedulers: &[VoterStatus], now_ms: u64) 
     {
         return Some(format!("waiting for scheduler {} to get the new key", behind.id));
     }
+
     if now_ms < renewed_ms + RENEWAL_MS {
         return Some("waiting for the nodes to renew their certificates".into());
     }
+
     // No migration ends during a hold.
     let mut running = state
         .migrations()

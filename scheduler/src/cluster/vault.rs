@@ -90,6 +90,7 @@ impl Vault {
                 };
             Ok((key.clone(), sealed))
         };
+
         entries.iter().map(seal).collect()
     }
 
@@ -113,6 +114,7 @@ impl Vault {
         let Some(values) = versions.find(|values| values.values().any(is_old)) else {
             return Ok(None);
         };
+
         let keys = self.keys();
         let reencrypt = |(key, old): (&String, &SealedValue)| {
             let path = format!("{}/{key}", secret.id);
@@ -161,6 +163,7 @@ impl Keys {
                 (LessSafeKey::new(cipher), hmac::Key::new(HMAC_SHA256, nonces.as_ref())),
             );
         }
+
         Ok(Arc::new(Keys { cluster: key.into(), derived }))
     }
 
@@ -170,6 +173,7 @@ impl Keys {
         let hash = hmac::sign(nonces, &[path.as_bytes(), b"\0", value].concat());
         let nonce = prefix(&hash);
         let mut bytes = value.to_vec();
+
         cipher
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
@@ -177,6 +181,7 @@ impl Keys {
                 &mut bytes,
             )
             .map_err(|_| VaultError(path.into()))?;
+
         Ok(SealedValue {
             ciphertext: BASE64.encode([&nonce[..], &bytes].concat()),
             key_number,
@@ -198,6 +203,7 @@ impl Keys {
                     .to_vec(),
             )
         };
+
         open().ok_or_else(|| VaultError(path.into()))
     }
 }
@@ -219,9 +225,11 @@ mod tests {
         assert!(keys.open("blog", &sealed).is_err());
         assert!(other.open("shop", &sealed).is_err());
         assert_eq!(seal("shop", "hunter2"), sealed);
+
         for another in [seal("shop", "hunter3"), seal("blog", "hunter2")] {
             assert_ne!(another.fingerprint, sealed.fingerprint);
         }
+
         let rotated = Keys::new(keys.cluster.rotated().unwrap()).unwrap();
         assert_eq!(rotated.open("shop", &sealed).unwrap(), b"hunter2");
         let newer = rotated.seal(2, "shop", b"hunter2").unwrap();

@@ -51,6 +51,7 @@ impl Backups {
                 "scheduled backups are off: failed to install the SIGHUP handler"
             );
         }
+
         // Canceling `lead` kills every restic.
         self.cluster.while_leading(|| self.lead()).await;
     }
@@ -63,6 +64,7 @@ impl Backups {
             let active = backups::active(&self.state());
             running
                 .retain(|(backup, _)| active.iter().any(|current| current.inputs == backup.inputs));
+
             let busy: Vec<&Backup> = running.iter().map(|(backup, _)| backup).collect();
             let due: Vec<Backup> =
                 backups::to_start(&active, &busy, unix_ms()).into_iter().cloned().collect();
@@ -70,6 +72,7 @@ impl Backups {
                 let job = tokio::spawn(self.clone().attempt(backup.clone()));
                 running.push((backup, AbortOnDropHandle::new(job)));
             }
+
             sleep(CHECK_INTERVAL).await;
         }
     }
@@ -82,6 +85,7 @@ impl Backups {
         let mut result = BackupResult { inputs: backup.inputs, ..backup.last.clone() };
         result.error = self.back_up(&backup, &mut result).await.err().map(explain);
         result.attempt_ms = unix_ms();
+
         let Backup { schedule, task, .. } = &backup;
         tracing::info!(schedule, %task, error = result.error, "attempted a backup");
         let Some(op) = backups::record(&self.state(), &backup, result) else { return };
@@ -111,10 +115,12 @@ impl Backups {
             }
             opened => opened?,
         };
+
         let snapshots = unless_idle(repository.snapshots()).await??;
         let now_ms = unix_ms();
         let recent = group.latest_within(&snapshots, spec.interval, now_ms);
         drop(snapshots);
+
         if let Some(taken_ms) = recent {
             result.success_ms = taken_ms;
         } else {
@@ -124,6 +130,7 @@ impl Backups {
             result.size_bytes = saved.context("the node or the repository is too slow")??;
             result.success_ms = now_ms;
         }
+
         result.repository.clone_from(&spec.repository);
         let keep = RetentionPolicy { last: backup.keep_last(), within: spec.keep_within };
         let forgotten = async {
@@ -145,6 +152,7 @@ impl Backups {
             Err(error) => return Err(upload.abort(format!("{error:#}")).await.into()),
         };
         self.cluster.local_read_index().await?;
+
         let current: Volumes = self
             .state()
             .volumes()
@@ -153,6 +161,7 @@ impl Backups {
             .map(|(id, volume)| (id.to_string(), volume.created_ms))
             .collect();
         unless_idle(upload.commit(&current)).await??;
+
         Ok(size_bytes)
     }
 
@@ -167,12 +176,14 @@ impl Backups {
                 .await?
                 .context("failed to write to restic")?;
             size_bytes += data.len() as u64;
+
             // The factor allows for the stream's framing.
             ensure!(
                 size_bytes / 2 <= volume_bytes,
                 "the node sent more data than the volumes hold"
             );
         }
+
         ensure!(size_bytes > 0, "failed to export the volumes: the node sent no data");
         Ok(size_bytes)
     }

@@ -68,6 +68,7 @@ impl IngressController {
         let mut is_configured = false;
         let mut verdicts = Verdicts::new();
         let mut applied = 0;
+
         loop {
             sleep(CHECK_INTERVAL).await;
             let state = self.cluster.handle().view(State::clone);
@@ -76,6 +77,7 @@ impl IngressController {
             {
                 continue;
             }
+
             let Some(now) = inputs_of(&state) else { continue };
             // The next Caddy may be another version.
             verdicts.retain(|_, _| dray_scheduler_core::ingress::task(&state).is_some());
@@ -84,9 +86,11 @@ impl IngressController {
                 due = Instant::now();
                 is_configured = false;
             }
+
             if Instant::now() < due {
                 continue;
             }
+
             let synced = async {
                 if !is_configured {
                     (errors, is_configured) = self.configure(&state, &mut verdicts).await?;
@@ -96,6 +100,7 @@ impl IngressController {
             if let Err(error) = synced.await {
                 tracing::info!("failed to update the ingress: {error:#}");
             }
+
             // A certificate is most likely to arrive soon after a change.
             due = Instant::now() + (changed.elapsed() / 4).min(REFRESH_INTERVAL);
         }
@@ -111,6 +116,7 @@ impl IngressController {
         let own = self.open(state, &config_id())?.remove(ingress::OPTIONS_KEY).unwrap_or_default();
         let options = caddyfile::options(&String::from_utf8_lossy(&own));
         new.file.0.insert(caddyfile::OPTIONS.into(), caddyfile::options(""));
+
         let sites = Site::all(state).map(|site| (site.section(), self.render(state, &site)));
         let sections: Vec<_> = [(caddyfile::OPTIONS.to_owned(), Ok((options, None)))]
             .into_iter()
@@ -119,6 +125,7 @@ impl IngressController {
         for (name, _) in sections.iter() {
             new.keep(state, &old, name);
         }
+
         for (name, rendered) in sections {
             let admitted = rendered.and_then(|(text, pem)| {
                 Ok(new.with(&name, &text, pem.as_ref())?.map(|next| (next, text, pem)))
@@ -131,11 +138,13 @@ impl IngressController {
                     continue;
                 }
             };
+
             let verdict = match (known.remove(&digest_of(&text)), &caddy) {
                 (Some(refusal), _) => Ok(Some(refusal)),
                 (None, Some(caddy)) => validate(caddy, &text, pem.as_ref()).await,
                 (None, None) => continue,
             };
+
             match verdict {
                 Ok(None) => new = next,
                 Ok(Some(refusal)) => {
@@ -148,9 +157,11 @@ impl IngressController {
                 }
             }
         }
+
         if new != old {
             self.store(state, new).await?;
         }
+
         Ok((errors, caddy.is_some()))
     }
 
@@ -164,11 +175,13 @@ impl IngressController {
             .with_context(|| format!("{id} has no PEM certificate and key"))?;
         let names = certificates::names(&content)
             .with_context(|| format!("{id} has an invalid certificate"))?;
+
         ensure!(
             names.iter().any(|name| covers(name, site.host)),
             "the certificate in {id} is for {}",
             names.join(", ")
         );
+
         // The certificate would keep other namespaces from obtaining their own.
         if let Some(NamespaceSpec { policy, .. }) = state.namespace_spec(site.namespace)
             && policy.allows_host(site.host)
@@ -180,6 +193,7 @@ impl IngressController {
                  `policy.domains`"
             );
         }
+
         // The name sorts before the Caddyfile's, so that the agent writes the file first.
         let name = format!("0-{:016x}.pem", site.inputs());
         Ok((site.render(&format!("{ROUTES_DIR}/{name}")), Some((name, content))))
@@ -193,12 +207,14 @@ impl IngressController {
         else {
             return Ok(());
         };
+
         let stored = self.stored(state)?;
         let sites = Site::all(state).collect::<Vec<_>>();
         let hosts = sites.iter().filter(|site| site.tls() != TlsMode::None).map(|site| site.host);
         let Some(mut served) = caddy.inspect(&stored.file.status_path(), hosts).await? else {
             return Ok(());
         };
+
         let orders = certificates::orders(&caddy.log().await?);
         let mut entries: BTreeMap<_, _> =
             record.status.keys().map(|host| (host.clone(), None)).collect();
@@ -213,6 +229,7 @@ impl IngressController {
                 || self
                     .render(state, site)
                     .is_ok_and(|(text, _)| stored.file.0.get(&site.section()) == Some(&text));
+
             // The log has only the latest lines.
             let remembered =
                 old.certificate_error.clone().filter(|_| certificate == old.certificate);
@@ -221,6 +238,7 @@ impl IngressController {
                 orders.get(site.host).cloned().unwrap_or(remembered).filter(|_| is_ordered);
             let new = HostStatus { inputs: site.inputs(), error, certificate, certificate_error };
             entries.remove(site.host);
+
             if is_current && new != old {
                 let problem =
                     |status: &HostStatus| status.error.clone().or(status.certificate_error.clone());
@@ -234,9 +252,11 @@ impl IngressController {
                 entries.insert(site.host.into(), Some(StatusEntry::Host(new)));
             }
         }
+
         if entries.is_empty() {
             return Ok(());
         }
+
         let event = warning.map(|message| (EventLevel::Warning, "IngressFailed".into(), message));
         let update = StatusUpdate {
             key: record.definition.key(),
@@ -291,6 +311,7 @@ fn inputs_of(state: &State) -> Option<u64> {
         .map(|id| state.secret(&id).into_iter().flat_map(|secret| secret.values.values()));
     let fingerprints: Vec<u64> =
         values.into_iter().flatten().map(|value| value.fingerprint).collect();
+
     Some(digest_of(&(
         task,
         fingerprints,

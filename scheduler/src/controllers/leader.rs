@@ -82,12 +82,14 @@ impl Leader {
                 sleep(Duration::from_millis(10)).await;
                 continue;
             }
+
             tracing::info!(term, "acquired leadership");
             sessions.begin_term(cluster.handle().view(CheckpointAssignments::of));
             self.lead(term, &mut raft_status).await;
             sessions.end_term();
             transfers.clear();
             cluster.with_metrics(|_, metrics, _| *metrics = Metrics::default());
+
             tracing::info!(term, "lost leadership");
         }
     }
@@ -100,6 +102,7 @@ impl Leader {
         let mut planning = PlannerConfig { steps_max: PLAN_STEPS_MAX, ..self.planning.clone() };
         let mut balancer = self.cluster.with_metrics(|_, _, now_ms| Balancer::new(now_ms));
         let mut next_round = elected + BALANCE_INTERVAL;
+
         while self.is_leading(term, raft_status) {
             applied.borrow_and_update();
             let started = Instant::now();
@@ -109,6 +112,7 @@ impl Leader {
             } else {
                 CHECK_INTERVAL
             };
+
             if next_check <= started {
                 let liveness =
                     self.cluster.handle().view(|state| self.sessions.check_liveness(state));
@@ -117,15 +121,18 @@ impl Leader {
                 steps.extend(liveness.verdicts.into_iter().map(liveness_step));
                 next_check = started + pause;
             }
+
             let state = self.cluster.handle().view(State::clone);
             steps.extend(
                 self.plan(&state, &planning)
                     .into_iter()
                     .filter_map(|step| prepulls.admit(&state, step)),
             );
+
             steps.extend(admissions_after(&steps, &state, &planning));
             drop(state);
             self.cluster.handle().instruments().planning.observe(started.elapsed().as_secs_f64());
+
             // Balancing needs an up-to-date state, so a round runs only when no other steps are
             // pending, or when it is overdue.
             if next_round + BALANCE_INTERVAL * u32::from(!steps.is_empty()) <= started {
@@ -134,6 +141,7 @@ impl Leader {
                 let idle = round_started.elapsed() * BALANCE_IDLE_FACTOR;
                 next_round = started + idle.clamp(BALANCE_INTERVAL, 5 * BALANCE_INTERVAL);
             }
+
             let took = started.elapsed();
             self.attach_log_tails(&mut steps).await;
             if self.propose(steps).await {
@@ -141,6 +149,7 @@ impl Leader {
                 sleep(took).await;
                 continue;
             }
+
             // Both arms are cancel safe: they only signal a change.
             tokio::select! {
                 _ = timeout(pause, applied.changed()) => sleep(took).await,
@@ -171,6 +180,7 @@ impl Leader {
             metrics.prune(state);
             metrics.loads(state, now_ms)
         }));
+
         let handle = self.cluster.handle();
         let ops = handle.view(|state| balancer.round(state, &planning.loads, handle.now_ms(state)));
         handle.instruments().balancing.observe(started.elapsed().as_secs_f64());
@@ -179,6 +189,7 @@ impl Leader {
             tasks = planning.loads.tasks.len(),
             "finished a load balancing round"
         );
+
         ops.into_iter().map(|op| PlanStep { op, reason: "load balancing".into() }).collect()
     }
 
@@ -192,12 +203,14 @@ impl Leader {
             else {
                 continue;
             };
+
             let node = self.cluster.handle().view(|state| {
                 let task = state.task(&failure.task)?;
                 let node = state.node_of(task)?;
                 Some((node.name.clone(), node.info.peer_address, failed_container(task)))
             });
             let Some((node, address, container)) = node else { continue };
+
             let reading = fetch_log_tail(&self.agents, &node, address, (&failure.task, container));
             match timeout_at(deadline.into(), reading).await {
                 Ok(Ok(tail)) => failure.last_logs = tail,
@@ -247,6 +260,7 @@ impl Leader {
                 }
             }
         });
+
         join_all(proposals).await.into_iter().any(|did_something| did_something)
     }
 }
@@ -278,12 +292,14 @@ async fn fetch_log_tail(
             ..LogsRequest::default()
         };
         let mut responses = agents.peer_client(node, address)?.logs(request).await?.into_inner();
+
         let mut tail = String::new();
         while let Some(response) = responses.message().await? {
             for line in response.lines.iter() {
                 tail.push_str(&String::from_utf8_lossy(&line.text));
             }
         }
+
         if !tail.trim().is_empty() {
             let from = tail
                 .char_indices()
@@ -295,6 +311,7 @@ async fn fetch_log_tail(
             return Ok(tail.split_off(from).trim_end().to_owned());
         }
     }
+
     Ok(String::new())
 }
 

@@ -51,10 +51,12 @@ impl MaintenanceController {
             {
                 continue;
             }
+
             let state = self.cluster.handle().view(State::clone);
             let Some(running) = state.open_maintenance().filter(|_| is_running(&state)) else {
                 continue;
             };
+
             let mut seen =
                 self.api.observe_for_maintenance(running.step == MaintenanceStep::Waiting).await;
             if let Some(question) = question(&state, running, &seen) {
@@ -64,6 +66,7 @@ impl MaintenanceController {
                     dray_model::event::shorten(text, MESSAGE_BYTES_MAX);
                 }
             }
+
             match decide(&state, running, &seen, self.cluster.now_ms()) {
                 // If the maintenance has changed meanwhile, the proposal is refused.
                 Some(MaintenanceAction::Propose(change)) => {
@@ -88,6 +91,7 @@ impl MaintenanceController {
             if let Some(task) = self.unacquired(state, running).await {
                 return Some(AgentAnswer::HookPending(task.clone()));
             }
+
             let items = timeout(AGENT_TIMEOUT, self.api.connections(state, &node.name))
                 .await
                 .ok()?
@@ -95,6 +99,7 @@ impl MaintenanceController {
                 .items;
             let tasks =
                 items.iter().take(5).map(|item| item.task.as_str()).collect::<Vec<_>>().join(", ");
+
             let busy = || {
                 AgentAnswer::Busy(format!(
                     "external connections of {tasks} still depend on {}",
@@ -103,6 +108,7 @@ impl MaintenanceController {
             };
             return Some(if items.is_empty() { AgentAnswer::Done } else { busy() });
         };
+
         let command = match command {
             MachineCommand::Upgrade => run_command_request::Command::Upgrade(true),
             MachineCommand::Reboot => {
@@ -110,11 +116,13 @@ impl MaintenanceController {
             }
             MachineCommand::Shell(text) => run_command_request::Command::Shell(text),
         };
+
         let request = RunCommandRequest {
             started_ms: running.started_ms,
             attempt: running.attempt,
             command: Some(command),
         };
+
         let mut agent = self.agents.peer_client(&node.name, node.info.peer_address).ok()?;
         Some(match try_call(AGENT_TIMEOUT, agent.run_command(request)).await?.outcome {
             None => AgentAnswer::Busy(format!("the command is still running on {}", node.name)),
@@ -130,6 +138,7 @@ impl MaintenanceController {
             .iter()
             .filter_map(|id| state.task(id))
             .filter(|task| task.floating_ip.is_some());
+
         for (task, node) in tasks
             .filter(|task| task.observed.is_ready())
             .filter_map(|task| Some((task, state.node_of(task)?)))
@@ -146,6 +155,7 @@ impl MaintenanceController {
                 return Some(&task.id);
             }
         }
+
         None
     }
 }

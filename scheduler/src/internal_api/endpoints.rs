@@ -90,6 +90,7 @@ impl EndpointsService {
             if self.catch_up() {
                 due.get_or_insert_with(|| Instant::now() + CATALOG_BATCH_DELAY);
             }
+
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() { return },
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
@@ -121,9 +122,11 @@ impl EndpointsService {
             (None, true) => {}
             (None, false) => return Err(ReadError::NoLeader.into()),
         }
+
         if self.catch_up() {
             self.catalog_changed.send_replace(());
         }
+
         Ok(())
     }
 }
@@ -147,6 +150,7 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         let first = EndpointSubscription::try_from(first)?;
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         self.sync(first.allow_stale).await?;
+
         // A stale catalog would remove DNS names, service IPs and firewall rules from running
         // tasks.
         let contains = self
@@ -154,16 +158,19 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
             .handle()
             .view(|state| state.identity().check_contains(first.seen.as_ref()));
         contains.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
+
         // A node whose own assignment is in the log may still know newer locations of other nodes'
         // tasks.
         if self.cluster.handle().view(|state| state.identity().is_on_hold()) {
             return Err(refusal_status(Refusal::ClusterOnHold));
         }
+
         let leaderless_timeout =
             if first.allow_stale { LEADERLESS_STALE_TIMEOUT } else { STALENESS_MAX };
         let too_old = self.cluster.clone().until_stale(leaderless_timeout);
         let (queue, responses) = mpsc::channel(RESPONSE_QUEUE_LEN);
         let (id, wake) = self.shared.lock().subscribers.open(node);
+
         let catalog = first.catalog.then(|| CatalogCursor {
             changed: self.catalog_changed.subscribe(),
             read: None,
@@ -172,6 +179,7 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         let stream = NodeStream { id, wake, shared: self.shared.clone(), queue, catalog };
         stream.update_subscription(first)?;
         tokio::spawn(stream.run(requests, too_old));
+
         Ok(Response::new(ReceiverStream::new(responses)))
     }
 }

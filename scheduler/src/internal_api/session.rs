@@ -94,6 +94,7 @@ impl SessionService {
             now.is_leader || now.leader.is_some_and(|leader| leader != self.cluster.id())
         };
         let mut raft_status = self.cluster.handle().subscribe_status();
+
         // On timeout, the check below returns the error.
         let _ = timeout(ELECTION_WAIT, raft_status.wait_for(is_decided)).await;
         if self.cluster.handle().status().is_leader {
@@ -147,6 +148,7 @@ impl SessionService {
         let Reply::Session { session } = applied.result.map_err(refusal_status)? else {
             return Err(Status::internal("node registration did not return a session"));
         };
+
         self.cluster.handle().wait_applied(applied.index).await;
         let leader = || self.cluster.not_leader();
         let signals = self.sessions.register(name, session, *protocol.end()).ok_or_else(leader)?;
@@ -243,6 +245,7 @@ impl session_service_server::SessionService for SessionService {
         let volumes = parse_volumes(std::mem::take(&mut hello.volumes));
         let assignment = hello.assignment.take();
         let protocol = hello.oldest_protocol..=hello.protocol;
+
         let seen = hello.seen.map(Into::into);
         let (name, info) = hello.try_into()?;
         if name != holder {
@@ -250,6 +253,7 @@ impl session_service_server::SessionService for SessionService {
                 "the certificate of {holder} is not valid for node {name}"
             )));
         }
+
         let key = certificate.key.id();
         if let Some(assignment) = assignment.filter(|_| self.cluster.handle().status().is_leader) {
             self.record_claims(&name, &key, &info).await?;
@@ -260,13 +264,16 @@ impl session_service_server::SessionService for SessionService {
             };
             self.record_held_node(&name, report).await?;
         }
+
         self.admit(&name, seen).await?;
         self.check_not_cloned(&name, &info)?;
         self.record_claims(&name, &key, &info).await?;
+
         let Attachment { session, cluster_version, welcome, signals } =
             self.register(&name, info, protocol).await?;
         self.record_unknown_volumes(&name, volumes).await?;
         tracing::info!(node = %name, "agent attached");
+
         let (queue, responses) = mpsc::channel(SESSION_QUEUE_LEN);
         // This can't fail: the queue is empty and its receiver is still in scope.
         let _ = queue.try_send(Ok(Message::Welcome(welcome).into()));

@@ -93,6 +93,7 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
         .workloads()
         .values()
         .filter(|one| matches!(one.spec.kind, WorkloadKind::Service | WorkloadKind::Daemon));
+
     scrape
         .rows(services, |one| {
             vec![("namespace", one.name.namespace().into()), ("workload", one.name.short().into())]
@@ -111,16 +112,19 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
         .add("dray_workload_replicas_ready", "Ready tasks of a service or daemon", |one| {
             state.tasks_of(&one.name).filter(|task| state.is_task_ready(task)).count()
         });
+
     let phases: Vec<_> = state.tasks().values().map(|task| task.observed.phase).collect();
     scrape.rows(PHASES, |phase| vec![("phase", spelled(phase))]).add(
         "dray_tasks",
         "Tasks in each phase",
         |phase| phases.iter().filter(|one| *one == phase).count(),
     );
+
     let waiting_ms = |task: &Task| {
         (state.is_waiting(task) && task.suspended.is_none())
             .then(|| now_ms.saturating_sub(task.observed.since_ms.max(task.created_ms)))
     };
+
     scrape
         .rows(state.tasks().values(), |task| task_labels(&task.id))
         .add(
@@ -153,6 +157,7 @@ fn add_migrations(scrape: &mut Scrape, state: &State) {
     let balancer = state.balancer();
     let mode = scrape.rows([balancer.mode], |mode| vec![("mode", spelled(mode))]);
     mode.add("dray_balancer_info", "Always 1, labeled with the balancer's mode", |_| true);
+
     let all = MigrationTrigger::ALL
         .into_iter()
         .flat_map(|trigger| MigrationResult::ALL.map(|result| (trigger, result)));
@@ -163,6 +168,7 @@ fn add_migrations(scrape: &mut Scrape, state: &State) {
         .add("dray_migrations_total", "Finished migrations", |(trigger, result)| {
             totals.count(*trigger, *result)
         });
+
     let open = state.migrations().values().filter(|migration| !migration.is_finished()).count();
     scrape.add("dray_migrations_in_progress", "Migrations that are queued or under way", open);
     scrape.add(
@@ -170,6 +176,7 @@ fn add_migrations(scrape: &mut Scrape, state: &State) {
         "Bytes that successful migrations have sent",
         totals.sent_bytes,
     );
+
     let bounds = FREEZE_BUCKETS_MS.into_iter().map(seconds).chain([f64::INFINITY]);
     scrape.add_histogram(
         "dray_migration_freeze_seconds",
@@ -197,10 +204,12 @@ fn add_volumes(scrape: &mut Scrape, state: &State, now_ms: u64) {
             "The lag above which no failover is automatic",
             |(policy, _)| policy.max_lag.as_secs_f64(),
         );
+
     let labels = |backup: &backups::Backup| {
         let name = backup.schedule.split_once('/').unwrap_or_default().1;
         [task_labels(&backup.task), vec![("schedule", namespace::short(name))]].concat()
     };
+
     scrape
         .rows(backups::active(state), labels)
         .add(

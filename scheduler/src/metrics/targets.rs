@@ -36,6 +36,7 @@ fn of_task<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = Value> 
                 .ports
                 .iter()
                 .find(|port| port.name == PORT_NAME && port.protocol == Protocol::Tcp)?;
+
             let labels = json!({
                 "instance": task.id.to_string(),
                 "namespace": task.id.namespace(),

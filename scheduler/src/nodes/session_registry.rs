@@ -154,12 +154,14 @@ impl SessionRegistry {
         let now_ms = self.now_ms();
         let mut term = self.term.lock();
         term.tracker.as_mut()?.registered(node, session, now_ms);
+
         let (ends, ended) = oneshot::channel();
         let changed = Arc::new(Notify::new());
         term.sessions.insert(
             node.clone(),
             OpenSession { end_on_drop: ends, changed: changed.clone(), protocol, catalog_index: 0 },
         );
+
         Some(SessionSignals { ended, changed })
     }
 
@@ -178,6 +180,7 @@ impl SessionRegistry {
             );
             term.checkpoint_assignments = Arc::new(checkpoint_assignments);
         }
+
         if affected.all {
             term.sessions.values().map(|open| open.changed.clone()).collect()
         } else {

@@ -92,6 +92,7 @@ pub async fn stream_to_follower(cluster: Cluster, transfers: ProgressTracker, to
         if to.send(Ok(message)).await.is_err() {
             return;
         }
+
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         // Cancel safe: all three arms only signal a change.
         tokio::select! {
@@ -142,11 +143,13 @@ mod tests {
         transfers.record(MigrationId(1), progress);
         transfers.record(MigrationId(2), TransferStatus::default());
         assert!(receiver.has_changed().unwrap());
+
         let progress_by_id = receiver.borrow_and_update().clone();
         assert_eq!(from_wire(to_wire(&progress_by_id)).unwrap(), progress_by_id);
         transfers.record(MigrationId(1), progress);
         assert!(!receiver.has_changed().unwrap());
         transfers.retain(|id| id == MigrationId(1));
+
         assert_eq!(receiver.borrow_and_update().len(), 1);
     }
 }

@@ -41,6 +41,7 @@ pub fn check_agent(
         _ if needed > *supported.end() => ("old", supported.end()),
         _ => ("new", supported.start()),
     };
+
     let message = format!(
         "the agent on {node} is too {age} for this cluster: it supports version {nearest} of the \
          agent protocol, but the cluster uses version {needed}; install the same release as the \
@@ -75,6 +76,7 @@ async fn next_cluster_version(
     if !is_known_here || !cluster.handle().view(|state| sessions.all_support(state, protocol)) {
         return None;
     }
+
     let schedulers = cluster.statuses().await;
     schedulers.iter().all(|one| upgrade_blocker(one, next).is_none()).then_some(next)
 }
@@ -89,17 +91,20 @@ mod tests {
             let checked = check_agent(&"node-1".parse().unwrap(), &speaks, cluster_version);
             checked.err().map(|refused| refused.message().to_owned()).unwrap_or_default()
         };
+
         assert_eq!(
             check(1..=1, ClusterVersion::FIRST)
                 + &check(1..=2, ClusterVersion::FIRST)
                 + &check(1..=2, ClusterVersion::TEST_NEXT),
             ""
         );
+
         let old = check(1..=1, ClusterVersion::TEST_NEXT);
         assert!(
             old.contains("too old") && old.contains("version 1 of") && old.contains("version 2;"),
             "{old}"
         );
+
         let new = check(2..=3, ClusterVersion::FIRST);
         assert!(
             new.contains("too new") && new.contains("version 2 of") && new.contains("version 1;"),

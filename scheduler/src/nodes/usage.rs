@@ -38,11 +38,13 @@ pub(crate) async fn with_metrics<T>(
     let Some(leader) = cluster.leader_channel() else {
         return cluster.with_metrics(|state, metrics, now_ms| read(state, metrics, now_ms));
     };
+
     let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch(leader, detail)).await;
     let fetched = fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
     let known = fetched.inspect_err(
         |error| tracing::warn!(%error, "failed to fetch resource usage metrics from the leader"),
     );
+
     cluster.handle().view(|state| {
         let mut metrics = Metrics::default();
         let now_ms = cluster.handle().now_ms(state);
@@ -56,6 +58,7 @@ pub(crate) async fn with_metrics<T>(
                 );
             }
         }
+
         read(state, &metrics, now_ms)
     })
 }
@@ -94,6 +97,7 @@ pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<No
                 Some(report_with_histories(&metrics.of_node(state, node, now_ms)?))
             }
         };
+
         state
             .nodes()
             .keys()

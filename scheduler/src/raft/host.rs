@@ -163,6 +163,7 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
     let (inbox, inputs) = mpsc::channel(INBOX_LEN);
     let (events, links) = mpsc::unbounded_channel();
     parts.peers.set_members(parts.replica.state().members());
+
     let shared = Arc::new(Shared {
         durable: RwLock::new((parts.replica.state().clone(), ChangeRing::new(applied))),
         replica: Mutex::new(parts.replica),
@@ -173,6 +174,7 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
         affected: Mutex::default(),
         instruments: Instruments::default(),
     });
+
     let (drafts, drafted) = mpsc::channel(1);
     let mut host = Host {
         shared: shared.clone(),
@@ -185,6 +187,7 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
         initialize_waiters: Vec::new(),
         other_cluster: None,
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(HostError::Start)?;
     let (failed, failure) = oneshot::channel();
@@ -195,6 +198,7 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
         }
     };
     std::thread::Builder::new().name("replica".into()).spawn(run).map_err(HostError::Start)?;
+
     Ok((RaftHandle { inbox, shared }, failure))
 }
 
@@ -396,14 +400,17 @@ impl Host {
                 // miss a busy leader's heartbeats.
                 () = yield_now(), if has_more => {}
             }
+
             let effects = self.process_ready()?;
             for reply in self.initialize_waiters.drain(..) {
                 let _ = reply.send(Ok(()));
             }
+
             has_more = effects.is_some();
             if let Some(effects) = effects {
                 self.respond(effects);
             }
+
             self.publish();
         }
     }
@@ -431,6 +438,7 @@ impl Host {
                 },
             }
         }
+
         // All readers share one Raft read index, and so one quorum round trip.
         if !readers.is_empty()
             && let Ok(ticket) = replica.read_index()
@@ -466,17 +474,20 @@ impl Host {
         let parts = self.shared.clone();
         let replica = &mut *parts.replica.lock();
         let Some(mut effects) = replica.ready()? else { return Ok(None) };
+
         self.send(std::mem::take(&mut effects.early), replica);
         if !effects.persist.is_empty() {
             let started = Instant::now();
             self.log.save(std::mem::take(&mut effects.persist))?;
             parts.instruments.log_writes.observe(started.elapsed().as_secs_f64());
         }
+
         self.peers.set_members(replica.state().members());
         // This must follow the save, which may remove all other snapshot files.
         if let Some(draft) = effects.draft.take() {
             self.spawn_snapshot_write(draft)?;
         }
+
         self.send(std::mem::take(&mut effects.messages), replica);
         parts.reveal(replica.state(), &mut effects);
         Ok(Some(effects))
@@ -494,13 +505,16 @@ impl Host {
                     StagedSnapshot::write(&directory, &finished.bytes).map_err(LogError::from)?;
                 Ok((finished, staged))
             };
+
             // Drop the snapshot if the host has stopped.
             let _ = drafts.blocking_send(written());
         };
+
         std::thread::Builder::new()
             .name("snapshot".into())
             .spawn(write)
             .map_err(HostError::Start)?;
+
         Ok(())
     }
 
@@ -523,6 +537,7 @@ impl Host {
             let Some(waiting) = self.proposals.remove(&reply.ticket) else { continue };
             let _ = waiting.send(reply.result.map_err(ProposeError::from));
         }
+
         for read in effects.reads {
             if let (Some(readers), Ok(index)) = (self.reads.remove(&read.ticket), read.index) {
                 for reader in readers {

@@ -144,11 +144,13 @@ impl RaftLog {
             };
         let snapshot =
             (contents.snapshot > 0).then(|| snapshot_file::read(directory, contents.snapshot));
+
         let recovered = Recovered {
             snapshot: snapshot.transpose()?,
             entries: contents.entries.into_iter().map(|entry| entry.bytes).collect(),
             hard_state: contents.hard_state.clone(),
         };
+
         // Remove other snapshots only after the referenced one was read successfully.
         snapshot_file::remove_others(directory, contents.snapshot)?;
 
@@ -272,9 +274,11 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
         if record.hard_state.is_some() {
             kept.hard_state = record.hard_state;
         }
+
         let added = record.entries.len();
         let entries = record.entries.into_iter();
         kept.extend(entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect());
+
         if let Some((before, after)) = gap(&kept.entries, added) {
             return Err(bad(
                 number,
@@ -282,9 +286,11 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
             ));
         }
     }
+
     if payloads.is_empty() {
         return Err(bad(0, "the record is missing".into()));
     }
+
     Ok(kept)
 }
 
@@ -335,9 +341,11 @@ mod tests {
                 && nothing.entries.is_empty()
                 && nothing.hard_state.is_none()
         );
+
         let (mut log, _) = reopened(log, directory.path());
         log.save(append(entries(2..=4, 1), None)).unwrap();
         log.save(append(entries([3], 2), Some(b"vote"))).unwrap();
+
         let (_, found) = reopened(log, directory.path());
         assert_eq!(found.entries, [vec![1; 50], vec![2; 50]]);
         assert_eq!(found.hard_state.as_deref(), Some(b"vote".as_slice()));
@@ -348,16 +356,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(append(entries(2..=9, 1), Some(b"vote"))).unwrap();
+
         let snapshot = Some(b"state".to_vec().into());
         log.save(Persist { snapshot, entries: entries(8..=9, 1), ..Persist::default() }).unwrap();
         log.save(append(entries([10], 2), None)).unwrap();
         std::fs::write(directory.path().join("snapshot-7"), "left by a crash").unwrap();
+
         let (mut log, found) = reopened(log, directory.path());
         assert_eq!(found.snapshot.as_deref(), Some(b"state".as_slice()));
         assert_eq!(found.entries, [vec![1; 50], vec![1; 50], vec![2; 50]]);
         assert_eq!(found.hard_state.as_deref(), Some(b"vote".as_slice()));
         assert!(!directory.path().join("snapshot-7").exists());
         log.save(Persist { snapshot: Some(vec![1].into()), ..Persist::default() }).unwrap();
+
         assert!(reopened(log, directory.path()).1.entries.is_empty());
     }
 
@@ -368,6 +379,7 @@ mod tests {
         for file in files.iter() {
             std::fs::write(file, "DRAYWAL1 and more").unwrap();
         }
+
         let error = RaftLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("DRAYWAL1") && error.contains("DRAYWAL2"), "{error}");
         assert!(files.iter().all(|file| std::fs::read(file).unwrap() == b"DRAYWAL1 and more"));
@@ -381,12 +393,14 @@ mod tests {
         log.save(Persist { snapshot: Some(vec![1].into()), ..Persist::default() }).unwrap();
         drop(log);
         std::fs::rename(path("snapshot-1"), path("snapshot-2")).unwrap();
+
         let error = RaftLog::open(directory.path()).unwrap_err();
         assert!(
             matches!(error, LogError::Wal(WalError::Io { path, .. }) if path.ends_with("snapshot-1"))
         );
         std::fs::remove_file(path("raft.log")).unwrap();
         assert!(matches!(RaftLog::open(directory.path()), Err(LogError::Incomplete { .. })));
+
         assert!(path("snapshot-2").exists() && !path("raft.log").exists());
     }
 
@@ -403,6 +417,7 @@ mod tests {
         let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(Persist { snapshot: Some(vec![1; 5000].into()), ..Persist::default() }).unwrap();
         drop(log);
+
         let path = directory.path().join("snapshot-1");
         let mut bytes = std::fs::read(&path).unwrap();
         *bytes.last_mut().unwrap() ^= 1;

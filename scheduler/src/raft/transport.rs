@@ -66,6 +66,7 @@ impl Transport {
             self.peers.runtime().spawn(link.run());
             queue
         });
+
         match queue.try_send(message) {
             Ok(()) => None,
             Err(_) if is_snapshot => Some(LinkEvent::SnapshotLost(to)),
@@ -100,10 +101,12 @@ impl Link {
         let mut call =
             tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
         let mut next = Some(first);
+
         while let Some(frame) = next.take() {
             if !self.forward(frame, &sender).await {
                 break;
             }
+
             next = tokio::select! {
                 // Receiving is cancel safe.
                 frame = self.frames.recv() => frame,
@@ -114,6 +117,7 @@ impl Link {
                 }
             };
         }
+
         call.abort();
     }
 

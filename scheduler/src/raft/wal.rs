@@ -112,6 +112,7 @@ impl Wal {
             .map_err(|cause| io_error("rename the new WAL to", path, cause))?;
         sync_directory_of(path)?;
         wal.path = path.into();
+
         Ok(wal)
     }
 
@@ -126,12 +127,14 @@ impl Wal {
                 String::from_utf8_lossy(&bytes[..bytes.len().min(MAGIC.len())]).into_owned();
             return Err(WalError::UnsupportedFormat { path: path.into(), found });
         }
+
         let scan = scan(&bytes);
         if let Scan { broken: Some(offset), sequence, .. } = scan
             && has_later_frame(&bytes[offset..], sequence)
         {
             return Err(WalError::Corrupt { path: path.into(), offset: offset as u64, sequence });
         }
+
         let open = OpenOptions::new().read(true).write(true).open(path);
         let file = open.map_err(|cause| io_error("open", path, cause))?;
         let wal = Wal {
@@ -142,6 +145,7 @@ impl Wal {
             sequence: scan.sequence,
             buffer: Vec::new(),
         };
+
         let torn = scan.broken.is_some();
         let wal = if torn { wal.truncate_torn_tail()? } else { wal };
         Ok(OpenedWal { wal, payloads: scan.payloads, torn })
@@ -171,9 +175,11 @@ impl Wal {
         if end > self.allocated {
             self.preallocate(bytes.len() + PREALLOCATE_BYTES)?;
         }
+
         let written = self.file.write_all_at(bytes, self.end);
         written.map_err(|cause| io_error("write", &self.path, cause))?;
         self.end = end;
+
         Ok(())
     }
 
@@ -229,6 +235,7 @@ fn scan(bytes: &[u8]) -> Scan {
         scan.end += HEADER_BYTES + payload.len();
         scan.sequence += 1;
     }
+
     scan.broken = bytes[scan.end..].iter().any(|byte| *byte != 0).then_some(scan.end);
     scan
 }

@@ -138,11 +138,13 @@ impl Connections {
         if !origin.is_anonymous() {
             return drop(self.tasks.spawn(serving));
         }
+
         self.anonymous.retain(|(origin, task)| origin.is_anonymous() && !task.is_finished());
         let evicted = self.anonymous.len().saturating_sub(ANONYMOUS_MAX - 1);
         for (_, task) in self.anonymous.drain(..evicted) {
             task.abort();
         }
+
         let watched = origin.clone();
         let task = self.tasks.spawn(async move {
             let mut serving = pin!(watched.abort.run_until_cancelled(serving));
@@ -174,6 +176,7 @@ async fn run(
         .timer(TokioTimer::new())
         .header_read_timeout(HEADERS_TIMEOUT)
         .max_buf_size(HEADERS_BYTES_MAX);
+
     http.http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
@@ -181,6 +184,7 @@ async fn run(
         .keep_alive_timeout(KEEPALIVE)
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20);
+
     let opened = Instant::now();
     let end = stop.clone();
     let service =
@@ -188,10 +192,12 @@ async fn run(
             if let Some(peer) = origin.peer() {
                 request.extensions_mut().insert(peer.clone());
             }
+
             request.extensions_mut().insert(origin.clone());
             let origin = origin.clone();
             let end = end.clone();
             let version = request.version();
+
             router.clone().oneshot(drain::on_drop(request)).map_ok(move |mut response| {
                 if origin.is_anonymous()
                     && (origin.count_anonymous_response()
@@ -206,10 +212,12 @@ async fn run(
                         ),
                     }
                 }
+
                 response
             })
         });
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
+
     let ended = match stop.run_until_cancelled(connection.as_mut()).await {
         Some(ended) => ended,
         None => {
@@ -245,6 +253,7 @@ mod tests {
             client
         };
         let mut idle: Vec<_> = (0..ANONYMOUS_MAX).map(|_| connect()).collect();
+
         let mut probe = connect();
         let mut response = String::new();
         probe.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
@@ -264,6 +273,7 @@ mod tests {
             Router::new().fallback(async || "ok"),
             origin,
         );
+
         let mut response = String::new();
         while !response.contains("connection: close") {
             tokio::time::sleep(ANONYMOUS_LIFETIME / 100).await;
@@ -287,14 +297,17 @@ mod tests {
             origin.into(),
             CancellationToken::new(),
         ));
+
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client))
                 .await
                 .unwrap();
         tokio::spawn(connection);
+
         let request =
             || hyper::Request::get("http://dray/healthz").body(axum::body::Body::empty()).unwrap();
         sender.send_request(request()).await.unwrap();
+
         let ended = timeout(6 * ANONYMOUS_LIFETIME, async {
             while sender.send_request(request()).await.is_ok() {
                 tokio::time::sleep(ANONYMOUS_LIFETIME / 100).await;

@@ -101,6 +101,7 @@ mod tests {
             Ok::<_, Infallible>(hyper::Response::builder().status(404).body(Body::empty()).unwrap())
         });
         tokio::spawn(Builder::new().serve_connection(TokioIo::new(server), refuse));
+
         let head = format!("POST / HTTP/1.1\r\ncontent-length: {length}\r\n{headers}\r\n");
         client.write_all(head.as_bytes()).await.unwrap();
         client

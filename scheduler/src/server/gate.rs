@@ -80,13 +80,16 @@ pub(super) async fn admit(
         };
         return next.run(request).await;
     }
+
     if path.starts_with("/dray.internal.") {
         return next.run(request).await;
     }
+
     let (started, (call, right)) = match requirement(&request) {
         Ok(found) => (Instant::now(), found),
         Err(status) => return dray_rest::refuse(&request, status),
     };
+
     let claim = credential(request.headers(), &origin).map(|credential| Claim {
         credential,
         address: origin.address(),
@@ -94,6 +97,7 @@ pub(super) async fn admit(
         right,
         is_without_admin: request.headers().contains_key(access::WITHOUT_ADMIN_HEADER),
     });
+
     let admitted = match gate.admit(claim, &origin).await {
         Ok(caller) => gate.charge(caller, call, &mut request).await,
         Err(status) => Err(status),
@@ -128,18 +132,22 @@ impl Gate {
         if self.cluster.peers().is_removed(self.cluster.id()) {
             return Err(ReadError::Removed.into());
         }
+
         let authenticate = || Caller::authenticate(&self.cluster, &self.log, claim.clone());
         if let Some(caller) = authenticate().ok().filter(|caller| caller.check_call().is_ok()) {
             origin.trust();
             return Ok(caller);
         }
+
         self.catch_up().await?;
         let caller = authenticate().inspect_err(|status| self.audit_rejection(&claim, status))?;
         origin.trust();
+
         if let Err(status) = caller.check_call() {
             caller.audit_failure(&status).await;
             return Err(status);
         }
+
         Ok(caller)
     }
 
@@ -251,6 +259,7 @@ fn requirement(request: &Request) -> Result<(&'static str, Right), Status> {
     if path.starts_with(metrics::PATH) {
         return Ok(("Metrics", access::METRICS));
     }
+
     let name = if dray_rest::is_grpc(request) {
         path.strip_prefix("/dray.v1.").map(|rest| rest.split_once('/').unwrap_or_default().1)
     } else {
@@ -258,6 +267,7 @@ fn requirement(request: &Request) -> Result<(&'static str, Right), Status> {
             .ok()
             .map(|(route, _)| route.call.name())
     };
+
     match name {
         Some(name) => {
             access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call"))
@@ -272,6 +282,7 @@ fn credential(headers: &HeaderMap, origin: &Origin) -> Result<Credential, Status
         let parsed = Credential::of_header(&header);
         return parsed.map_err(|error| Reason::Unauthenticated.status(error.to_string()));
     }
+
     match origin.peer().map(|client| client.as_ref().map(|certificate| &certificate.peer)) {
         None => Ok(Credential::Socket),
         Some(Ok(Peer::User(name))) => Ok(Credential::Certificate(name.clone())),
@@ -288,6 +299,7 @@ pub(super) async fn supervise(request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Arc<Caller>>().cloned() else {
         return next.run(request).await;
     };
+
     let started = Instant::now();
     let deadline = grpc_timeout(request.headers()).and_then(|limit| started.checked_add(limit));
     // The request needs its own check, because the response isn't polled while the client doesn't
@@ -300,10 +312,12 @@ pub(super) async fn supervise(request: Request, next: Next) -> Response {
     };
     let failed = failure(response.headers());
     caller.record(failed.as_ref().map_or(Code::Ok, Status::code), started.elapsed());
+
     if let Some(status) = failed {
         caller.audit_failure(&status).await;
         return response;
     }
+
     match caller.audit(&[], "").await {
         Ok(()) => {
             response.map(|body| Supervised::wrap(body, &caller, deadline, Direction::Response))
@@ -374,6 +388,7 @@ impl Supervised {
         if self.direction == Direction::Request {
             return Err(axum::Error::new(status));
         }
+
         let mut trailers = HeaderMap::new();
         status.add_header(&mut trailers).map_err(axum::Error::new)?;
         Ok(Frame::trailers(trailers))
@@ -393,6 +408,7 @@ impl HttpBody for Supervised {
                 Some(Poll::Ready(status)) => Some(self.end(status)),
                 Some(Poll::Pending) | None => ready!(Pin::new(&mut self.body).poll_frame(context)),
             };
+
         if self.direction == Direction::Response
             && let Some(Ok(frame)) = &frame
             && let Some(status) = frame.trailers_ref().and_then(failure)
@@ -400,6 +416,7 @@ impl HttpBody for Supervised {
             let caller = self.caller.clone();
             tokio::spawn(async move { caller.audit_failure(&status).await });
         }
+
         Poll::Ready(frame)
     }
 

@@ -50,17 +50,20 @@ impl Instruments {
             "Time to write and sync the Raft log",
             log_writes,
         );
+
         scrape.register("dray_api_requests", "API calls over gRPC and REST, by gRPC code", calls);
         scrape.register(
             "dray_api_request_duration_seconds",
             "Time until a call responds",
             call_durations,
         );
+
         scrape.register(
             "dray_planning_duration_seconds",
             "Time of one pass that places and replaces tasks",
             planning,
         );
+
         scrape.register(
             "dray_balancer_round_duration_seconds",
             "Time of one round of the balancer",

@@ -47,6 +47,7 @@ async fn user_api_rejects_non_users() {
         let refused = client.apply_workload(workload("redis", 1)).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
     }
+
     // The CA has signed this certificate, but it names nobody.
     let nobody = CertificateSubject::new(Peer::User(String::new()), CERTIFICATE_LIFETIME);
     let address = lab.addresses[&leader].to_string();
@@ -57,6 +58,7 @@ async fn user_api_rejects_non_users() {
         .channel_to(&address, ExpectedPeer::AnyScheduler)
         .unwrap();
     list::<wire::Workload>(channel.into()).await.unwrap_err();
+
     let stranger = TestCluster::prepare(1, 500);
     let files = stranger.certificate("dray://user/admin");
     let credentials = Credentials::load(&files).unwrap();
@@ -65,6 +67,7 @@ async fn user_api_rejects_non_users() {
         .unwrap();
     let refused = list::<wire::Workload>(channel.into()).await.unwrap_err();
     assert!(matches!(refused.code(), Code::Unavailable | Code::Unknown), "{refused}");
+
     assert!(workload_names(lab.admin(leader)).await.is_empty());
 }
 
@@ -76,6 +79,7 @@ async fn raft_service_rejects_non_members() {
         let mut client = RaftServiceClient::new(lab.channel_as(holder, leader));
         let refused = client.submit(internal::SubmitRequest::default()).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
+
         // A scheduler may have been added in entries that the receiver has yet to get from it.
         let expected =
             if holder.contains("scheduler") { None } else { Some(Code::PermissionDenied) };
@@ -94,9 +98,11 @@ async fn unix_socket_needs_no_certificate() {
     let leader = lab.leader().await;
     let path = lab.unix_socket(leader);
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+
     let channel =
         Endpoint::from_shared(format!("unix:{}", path.display())).unwrap().connect().await.unwrap();
     WorkloadServiceClient::new(channel.clone()).apply_workload(workload("redis", 1)).await.unwrap();
+
     let mut raft = RaftServiceClient::new(channel);
     assert_eq!(
         raft.submit(internal::SubmitRequest::default()).await.unwrap_err().code(),
@@ -110,6 +116,7 @@ async fn health_and_watches_follow_the_quorum() {
     let leader = lab.leader().await;
     let admin = lab.admin(leader);
     let anonymous = lab.anonymous(leader);
+
     let becomes = async |wanted: ServingStatus, ready: StatusCode| {
         until(wanted.as_str_name(), || async {
             let health =
@@ -120,6 +127,7 @@ async fn health_and_watches_follow_the_quorum() {
         .await
     };
     becomes(ServingStatus::Serving, StatusCode::OK).await;
+
     let watch = async || wire::Workload::watch(admin.clone(), Selection::default(), 0).await;
     let mut open = watch().await.unwrap().into_inner();
     assert_eq!(open.next().await.unwrap().unwrap().0, wire::WatchEventType::Synced);
@@ -128,14 +136,17 @@ async fn health_and_watches_follow_the_quorum() {
     for id in others.iter() {
         lab.kill(*id);
     }
+
     becomes(ServingStatus::NotServing, StatusCode::SERVICE_UNAVAILABLE).await;
     assert_eq!(send(&admin, "GET", "/healthz", JSON).await.unwrap().status(), StatusCode::OK);
     let stale = Selection { allow_stale: true, ..Selection::default() };
     wire::Workload::list(admin.clone(), stale, String::new()).await.unwrap();
+
     let (ended, refused) = tokio::join!(timeout(TEST_TIMEOUT, open.next()), watch());
     for status in [ended.unwrap().unwrap().unwrap_err(), refused.err().unwrap()] {
         assert_eq!(Reason::of(&status), Some(Reason::NoLeader), "{status:?}");
     }
+
     lab.run(others[0]);
     becomes(ServingStatus::Serving, StatusCode::OK).await;
 }
@@ -146,6 +157,7 @@ async fn watch_resumes_after_failover() {
     let leader = lab.leader().await;
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
     client.apply_workload(workload("a", 1)).await.unwrap();
+
     let mut watch =
         client.watch_workloads(wire::WatchWorkloadsRequest::default()).await.unwrap().into_inner();
     let mut index = 0;
@@ -155,11 +167,13 @@ async fn watch_resumes_after_failover() {
             index = response.index;
         }
     }
+
     client.apply_workload(workload("b", 1)).await.unwrap();
     lab.kill(leader);
     let follower = lab.leader().await;
     let mut client = WorkloadServiceClient::new(lab.admin(follower));
     client.apply_workload(workload("c", 1)).await.unwrap();
+
     let request = wire::WatchWorkloadsRequest { after_index: index, ..Default::default() };
     let mut watch = client.watch_workloads(request).await.unwrap().into_inner();
     let mut seen = Vec::new();
@@ -169,6 +183,7 @@ async fn watch_resumes_after_failover() {
         index = response.index;
         seen.extend(response.object.map(|workload| workload.name().to_owned()));
     }
+
     assert!(seen.contains(&"b".to_owned()), "the watch skipped workload b: {seen:?}");
 }
 
@@ -178,11 +193,13 @@ async fn graceful_shutdown_transfers_leadership() {
     let leader = lab.leader().await;
     let follower = lab.follower().await;
     assert_eq!(lab.terminate(leader), Some(0));
+
     let started = std::time::Instant::now();
     WorkloadServiceClient::new(lab.admin(follower))
         .apply_workload(workload("redis", 1))
         .await
         .unwrap();
+
     println!("write succeeded {:?} after graceful shutdown", started.elapsed());
 }
 
@@ -198,6 +215,7 @@ async fn channel_verifies_server_identity() {
     };
     list(ExpectedPeer::Exactly(Peer::Scheduler(leader))).await.unwrap();
     list(ExpectedPeer::AnyScheduler).await.unwrap();
+
     for other in [Peer::Scheduler(leader + 1), Peer::Node("node-1".parse().unwrap())] {
         let refused = list(ExpectedPeer::Exactly(other)).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unavailable, "{refused}");
@@ -216,12 +234,15 @@ async fn audit_events_survive_full_restart() {
             .await
             .unwrap();
     }
+
     for id in lab.ids() {
         lab.kill(id);
     }
+
     for id in lab.ids() {
         lab.run(id);
     }
+
     let events = list::<wire::Event>(lab.admin(lab.leader().await)).await.unwrap();
     let events =
         events.iter().filter(|event| !event.by.is_empty() && !event.object.starts_with("user/"));

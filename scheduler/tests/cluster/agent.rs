@@ -73,6 +73,7 @@ impl FakeAgent {
             .send(internal::AgentMessage { message: Some(ToScheduler::Hello(hello)) })
             .await
             .unwrap();
+
         let mut client = SessionServiceClient::new(channel)
             .max_decoding_message_size(dray_model::limits::STATE_MESSAGE_BYTES_MAX);
         let incoming = client.attach(ReceiverStream::new(outgoing_rx)).await?.into_inner();
@@ -86,10 +87,12 @@ impl FakeAgent {
             FromScheduler::Welcome(welcome) => agent.welcome = welcome,
             other => panic!("expected Welcome, got {other:?}"),
         }
+
         match agent.next().await? {
             FromScheduler::Full(full) => agent.assignment = full.try_into().unwrap(),
             other => panic!("expected the full assignment, got {other:?}"),
         }
+
         Ok(agent)
     }
 
@@ -139,6 +142,7 @@ impl FakeAgent {
             is_unanswered: false,
         }))
         .await;
+
         loop {
             match self.next().await? {
                 FromScheduler::HeartbeatAck(ack) if ack.sequence >= sequence => return Ok(()),
@@ -181,6 +185,7 @@ async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
         charge: None,
     });
     let command = encode_command(&Command::new(0, op)).unwrap().into();
+
     let mut raft = RaftServiceClient::new(lab.channel_as("dray://scheduler/1", leader));
     let response = raft
         .submit(internal::SubmitRequest { commands: vec![command] })

@@ -52,6 +52,7 @@ async fn lists_are_paged_and_filtered() {
     for (name, tier) in [("a", "web"), ("b", "db"), ("c", "web"), ("d", "db"), ("e", "web")] {
         client.apply_workload(labeled(name, "tier", tier)).await.unwrap();
     }
+
     let page = async |filter: &str, token: &str| {
         let filter = filter.into();
         let page_token = token.into();
@@ -64,10 +65,12 @@ async fn lists_are_paged_and_filtered() {
     assert_eq!(first, "a b");
     assert_eq!(page("", &token).await.unwrap().0, "c d");
     assert_eq!(invalid_field(page("type=service", &token).await), "page_token");
+
     // The token names `b`, and the next page would start with `c`.
     for name in ["b", "c"] {
         delete(&admin, name).await;
     }
+
     until("the deletions", || async {
         (workload_names(admin.clone()).await.len() == 3).then_some(())
     })
@@ -77,6 +80,7 @@ async fn lists_are_paged_and_filtered() {
     let workloads = async |selection| select::<wire::Workload>(&admin, selection).await;
     assert_eq!(workloads(Selection::labels("tier=web")).await.unwrap(), ["a", "e"]);
     assert_eq!(workloads(Selection::any_of("name", ["a", "d"])).await.unwrap(), ["a", "d"]);
+
     let both = Selection { labels: "tier=web".into(), ..Selection::filter("name!=a,type=service") };
     assert_eq!(workloads(both).await.unwrap(), ["e"]);
     assert!(workloads(Selection::filter("type=job")).await.unwrap().is_empty());
@@ -96,6 +100,7 @@ async fn stale_etags_are_refused() {
         let request = wire::LabelNodeRequest { name, set, etag: etag.into(), ..Default::default() };
         NodeServiceClient::new(admin.clone()).label_node(request).await
     };
+
     // The node also changes by itself, when it misses heartbeats.
     let stale = until("a current etag", || async {
         let etag = node().await.metadata().etag.clone();
@@ -112,6 +117,7 @@ async fn stale_etags_are_refused() {
             SecretServiceClient::new(admin.clone()).put_secret(request).await?.into_inner();
         Ok::<_, Status>(stored.secret.unwrap().metadata().etag.clone())
     };
+
     let delete = async |etag: &str| {
         let request = wire::DeleteSecretRequest {
             name: "db".into(),
@@ -120,10 +126,12 @@ async fn stale_etags_are_refused() {
         };
         SecretServiceClient::new(admin.clone()).delete_secret(request).await
     };
+
     let stale = put("one", "").await.unwrap();
     let current = put("two", &stale).await.unwrap();
     assert_eq!(reason(put("three", &stale).await), Reason::EtagMismatch);
     assert_eq!(reason(delete(&stale).await), Reason::EtagMismatch);
+
     delete(&current).await.unwrap();
 }
 
@@ -140,6 +148,7 @@ fn manifests(metadata: &str, spec: &str) -> wire::ApplyRequest {
 #[tokio::test(flavor = "multi_thread")]
 async fn manifests_are_applied_as_one_change() {
     use wire::Change::{Created, Unchanged, Updated};
+
     let (_lab, admin) = TestCluster::start_single().await;
     let apply = async |request: wire::ApplyRequest| {
         let responses = ApplyServiceClient::new(admin.clone()).apply(request).await?.into_inner();
@@ -150,6 +159,7 @@ async fn manifests_are_applied_as_one_change() {
         };
         Ok::<_, Status>(last.results.into_iter().map(change).collect::<Vec<_>>())
     };
+
     WorkloadServiceClient::new(admin.clone()).apply_workload(workload("db", 0)).await.unwrap();
     // The parser refuses the first request, and the state machine the second.
     for (request, why, field, line) in [
@@ -171,6 +181,7 @@ async fn manifests_are_applied_as_one_change() {
         assert_eq!((Reason::of(&refused), violation.field.as_str()), (Some(why), field));
         assert!(violation.problem.starts_with(line), "{violation}");
     }
+
     let dry_run = wire::ApplyRequest { validate_only: true, ..manifests("", "") };
     assert_eq!(apply(dry_run).await.unwrap(), [Created, Updated]);
     let all = list::<wire::Workload>(admin.clone()).await.unwrap();
@@ -181,6 +192,7 @@ async fn manifests_are_applied_as_one_change() {
     for _ in 0..2 {
         assert_eq!(apply(once("")).await.unwrap(), [Created, Updated]);
     }
+
     assert_eq!(reason(apply(once("replicas: 2")).await), Reason::RequestIdReused);
     assert_eq!(apply(manifests("", "")).await.unwrap(), [Unchanged, Unchanged]);
 }
@@ -223,6 +235,7 @@ async fn wait_ends_with_a_verdict() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_watcher_blocks_no_write_and_catches_up() {
     const WRITES: usize = 100;
+
     let (lab, admin) = TestCluster::start_single().await;
     let credentials = Credentials::load(&lab.certificate("dray://user/admin")).unwrap();
     let small_window = |endpoint: Endpoint| endpoint.initial_stream_window_size(1024);
@@ -231,6 +244,7 @@ async fn stalled_watcher_blocks_no_write_and_catches_up() {
         ExpectedPeer::AnyScheduler,
         small_window,
     );
+
     let mut watch = wire::Workload::watch(slow.unwrap().into(), Selection::default(), 0)
         .await
         .unwrap()
@@ -240,6 +254,7 @@ async fn stalled_watcher_blocks_no_write_and_catches_up() {
         let write = client.apply_workload(labeled("web", "n", &n.to_string()));
         timeout(TEST_TIMEOUT, write).await.unwrap().unwrap();
     }
+
     let mut seen = Vec::<usize>::new();
     while seen.last() != Some(&WRITES) {
         let (_, object, _) =
@@ -248,6 +263,7 @@ async fn stalled_watcher_blocks_no_write_and_catches_up() {
             object.map(|workload| workload.metadata().labels["n"].parse::<usize>().unwrap()),
         );
     }
+
     assert!(
         seen.is_sorted() && seen.len() < WRITES / 2,
         "the changes should be coalesced: {seen:?}"
@@ -264,14 +280,17 @@ async fn small_requests_with_huge_effects_are_refused() {
         invalid_field(apply(wire::ApplyRequest { documents, ..Default::default() }).await),
         "request"
     );
+
     let project = "p".repeat(129);
     assert_eq!(
         invalid_field(apply(wire::ApplyRequest { project, ..Default::default() }).await),
         "project"
     );
+
     let deferring =
         wire::ApplyRequest { deferred_workloads: vec!["a".into(); 257], ..Default::default() };
     assert_eq!(invalid_field(apply(deferring).await), "deferred_workloads");
+
     for validate_only in [false, true] {
         let long_id = wire::ApplyWorkloadRequest {
             request_id: "r".repeat(129),
@@ -281,11 +300,13 @@ async fn small_requests_with_huge_effects_are_refused() {
         let refused = WorkloadServiceClient::new(admin.clone()).apply_workload(long_id).await;
         assert_eq!(invalid_field(refused), "request_id");
     }
+
     for selection in
         [Selection::filter(["name"; 33].join(",")), Selection::any_of("name", ["a"; 1001])]
     {
         assert_eq!(invalid_field(select::<wire::Workload>(&admin, selection).await), "filter");
     }
+
     assert!(workload_names(admin).await.is_empty());
 }
 

@@ -49,6 +49,7 @@ pub(crate) async fn check_reads<K: Kind>(channel: &Channel, name: &str) {
         list::<K>(channel.clone()).await.unwrap().iter().any(|one| one.name() == name),
         "{name}"
     );
+
     let mut watch = K::watch(channel.clone(), Selection::default(), 0).await.unwrap().into_inner();
     loop {
         let (event, object, _) =
@@ -93,6 +94,7 @@ async fn workload_is_scaled_restarted_and_rolled_back() {
     let mut client = WorkloadServiceClient::new(admin.clone());
     client.apply_workload(workload("web", 0)).await.unwrap();
     check_reads::<wire::Workload>(&admin, "web").await;
+
     let created = Selection::filter("object=workload/web,reason=Created,level=info");
     let events =
         wire::Event::list(admin.clone(), created, String::new()).await.unwrap().into_inner().0;
@@ -101,6 +103,7 @@ async fn workload_is_scaled_restarted_and_rolled_back() {
     let restarted =
         client.restart_workload(message!(RestartWorkloadRequest { name: "web" })).await.unwrap();
     assert_eq!(restarted.into_inner().status.unwrap().revision, 2);
+
     let undone = client
         .undo_workload(message!(UndoWorkloadRequest { name: "web", to: 1u64 }))
         .await
@@ -110,6 +113,7 @@ async fn workload_is_scaled_restarted_and_rolled_back() {
         (latest.number, latest.origin(), latest.copy_of),
         (3, wire::RevisionOrigin::Undo, 1)
     );
+
     let scaled =
         client.scale_workload(message!(ScaleWorkloadRequest { name: "web", replicas: 2u32 })).await;
     assert_eq!(scaled.unwrap().into_inner().workload.unwrap().spec.unwrap().replicas, Some(2));
@@ -139,9 +143,11 @@ async fn wait_for_cancelled_migration_fails() {
     let mut client = MigrationServiceClient::new(admin.clone());
     client.create_migration(migrations::request()).await.unwrap();
     check_reads::<wire::Migration>(&admin, "m-1").await;
+
     let wait = |ms| message!(WaitMigrationRequest { name: "m-1", timeout: millis(ms) });
     assert_eq!(reason(client.wait_migration(wait(50)).await), Reason::WaitTimeout);
     client.cancel_migration(message!(CancelMigrationRequest { name: "m-1" })).await.unwrap();
+
     assert_eq!(reason(client.wait_migration(wait(30_000)).await), Reason::ConditionFailed);
 }
 
@@ -258,12 +264,14 @@ async fn imported_checkpoint_is_ready_until_deleted() {
         .await
         .unwrap();
     check_reads::<wire::Checkpoint>(&admin, name).await;
+
     let wait = || message!(WaitCheckpointRequest { name: name, timeout: millis(30_000) });
     assert_eq!(
         client.wait_checkpoint(wait()).await.unwrap().get_ref().phase(),
         wire::CheckpointPhase::Ready
     );
     client.delete_checkpoint(message!(DeleteCheckpointRequest { name: name })).await.unwrap();
+
     assert_eq!(reason(client.wait_checkpoint(wait()).await), Reason::NotFound);
 }
 
@@ -277,6 +285,7 @@ async fn config_and_secret_of_one_name_are_separate() {
     let stored = client.put_config(message!(PutConfigRequest { config: config })).await.unwrap();
     assert_eq!(stored.get_ref().change(), wire::Change::Created);
     check_reads::<wire::Config>(&admin, "db").await;
+
     let values = client
         .reveal_config(message!(RevealConfigRequest { name: "db" }))
         .await
@@ -286,6 +295,7 @@ async fn config_and_secret_of_one_name_are_separate() {
     assert_eq!((values.len(), &values["port"][..]), (1, &b"5432"[..]));
     client.delete_config(message!(DeleteConfigRequest { name: "db" })).await.unwrap();
     assert_eq!(reason(get::<wire::Config>(admin.clone(), "db").await), Reason::NotFound);
+
     check_reads::<wire::Secret>(&admin, "db").await;
 }
 
@@ -381,9 +391,11 @@ async fn ip_pools_do_not_overlap() {
     };
     assert_eq!(client.put_ip_pool(put("lan")).await.unwrap().into_inner().status.unwrap().size, 4);
     check_reads::<wire::IpPool>(&admin, "lan").await;
+
     let refused = client.put_ip_pool(put("dmz")).await.unwrap_err();
     assert!(refused.message().contains("overlaps IpPool lan"), "{refused}");
     client.delete_ip_pool(message!(DeleteIpPoolRequest { name: "lan" })).await.unwrap();
+
     client.put_ip_pool(put("dmz")).await.unwrap();
 }
 
@@ -395,6 +407,7 @@ async fn host_says_that_the_ingress_is_not_enabled() {
     spec.ingress.push(message!(IngressRoute { host: "shop.example.com", port: 80 }));
     WorkloadServiceClient::new(admin.clone()).apply_workload(request).await.unwrap();
     check_reads::<wire::Ingress>(&admin, "shop.example.com").await;
+
     let wait = message!(WaitIngressRequest { name: "shop.example.com", timeout: millis(50) });
     let refused = wire::ingress_service_client::IngressServiceClient::new(admin)
         .wait_ingress(wait)
@@ -406,6 +419,7 @@ async fn host_says_that_the_ingress_is_not_enabled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn maintenance_is_started_paused_resumed_and_canceled() {
     use wire::MaintenancePhase::{Canceled, Paused, Running};
+
     let (lab, admin) = TestCluster::start_single().await;
     live_node(&lab, "node-1").await;
     let mut client = wire::maintenance_service_client::MaintenanceServiceClient::new(admin);
@@ -416,10 +430,12 @@ async fn maintenance_is_started_paused_resumed_and_canceled() {
         reason(client.get_maintenance(wire::GetMaintenanceRequest {}).await),
         Reason::NotFound
     );
+
     let refused = client.start_maintenance(start("id")).await.unwrap_err();
     assert!(refused.message().contains("allow_commands"), "{refused}");
     assert_eq!(client.start_maintenance(start("")).await.unwrap().get_ref().machines.len(), 1);
     assert_eq!(reason(client.start_maintenance(start("")).await), Reason::MaintenanceRefused);
+
     assert_eq!(
         client
             .pause_maintenance(wire::PauseMaintenanceRequest::default())
@@ -429,6 +445,7 @@ async fn maintenance_is_started_paused_resumed_and_canceled() {
             .phase(),
         Paused
     );
+
     assert_eq!(
         client
             .resume_maintenance(wire::ResumeMaintenanceRequest::default())
@@ -438,6 +455,7 @@ async fn maintenance_is_started_paused_resumed_and_canceled() {
             .phase(),
         Running
     );
+
     assert_eq!(
         client
             .cancel_maintenance(wire::CancelMaintenanceRequest::default())

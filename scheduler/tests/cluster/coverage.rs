@@ -137,6 +137,7 @@ fn every_public_call_has_a_test() {
             tested.extend(calls.split_whitespace().map(String::from));
         }
     }
+
     let mut public = BTreeSet::new();
     for service in DescriptorPool::decode(dray_proto::DESCRIPTORS).unwrap().services() {
         for call in service.methods() {
@@ -147,11 +148,13 @@ fn every_public_call_has_a_test() {
             );
         }
     }
+
     let untested: Vec<_> = public.difference(&tested).collect();
     assert!(
         untested.is_empty(),
         "{untested:?} have no test; write one, and name it in {}",
         file!()
     );
+
     assert_eq!(tested, public, "a listed call doesn't exist");
 }

@@ -64,20 +64,24 @@ async fn backup_is_restored_only_where_that_is_safe() {
         Reason::RecoveryRefused,
         "still has the cluster's data",
     );
+
     lab.kill(2);
     assert_refused(
         restore(&lab, 1, &file[..file.len() - 1]).await,
         Reason::BackupUnusable,
         "damaged",
     );
+
     let (summary, _) = lab.key.open_backup(&mut file.clone()).unwrap();
     let foreign = ClusterKey::generate().unwrap().seal_backup(summary, Vec::new()).unwrap();
     assert_refused(restore(&lab, 1, &foreign).await, Reason::BackupUnusable, "another key");
+
     let connect = async |seen| {
         let hello = internal::Hello { seen: Some(seen), ..hello("node-1") };
         assert!(FakeAgent::attach_as(&lab, 1, "dray://node/node-1", hello).await.is_err());
     };
     connect(internal::LogPosition { cluster: 7, ..position }).await;
+
     assert_refused(
         restore(&lab, 1, &file).await,
         Reason::BackupUnusable,
@@ -86,12 +90,14 @@ async fn backup_is_restored_only_where_that_is_safe() {
 
     connect(position).await;
     assert_eq!(restore(&lab, 1, &file).await.unwrap().removed_schedulers, [2]);
+
     // The restore is durable, and so is its hold.
     lab.kill(1);
     lab.run(1);
     assert_eq!(lab.status(1).await.hold.unwrap().missing_nodes, ["node-1"]);
     assert_refused(resume(&lab, 1, false).await, Reason::NodesMissing, "node-1");
     resume(&lab, 1, true).await.unwrap();
+
     assert_eq!(workload_names(lab.admin(1)).await, ["kept"]);
 }
 
@@ -102,14 +108,17 @@ async fn survivor_recovers_and_shuts_out_the_old_voters() {
     for id in [1, 2] {
         lab.kill(id);
     }
+
     // With three of five, every voter has the entry before it is acknowledged.
     apply(&lab, "acknowledged").await;
     for id in [3, 4, 5] {
         lab.kill(id);
     }
+
     for id in [1, 3] {
         lab.run(id);
     }
+
     lab.status(3).await;
     lab.status(1).await;
     assert_refused(recover(&lab, 1).await, Reason::RecoveryRefused, "scheduler 3 has newer data");
@@ -119,12 +128,15 @@ async fn survivor_recovers_and_shuts_out_the_old_voters() {
     for id in [2, 4, 5] {
         lab.run(id);
     }
+
     for id in [1, 2, 4, 5] {
         assert_eq!(lab.wait_for_exit(id).await, Some(3));
     }
+
     resume(&lab, 3, false).await.unwrap();
     lab.add_machine(6);
     lab.join(6, 3).await;
+
     assert_eq!(workload_names(lab.admin(6)).await, ["acknowledged"]);
 }
 
@@ -134,12 +146,14 @@ async fn scheduled_backups_are_rotated_and_failures_are_shown() {
     let config = lab.path("1.toml");
     let dir = lab.data_dir(1).join("backups");
     lab.kill(1);
+
     fs::write(
         &config,
         fs::read_to_string(&config).unwrap()
             + "\n[state_backup]\ninterval = \"1s\"\nkeep = 2\ncopy_command = 'cp $DRAY_BACKUP copy'\n",
     )
     .unwrap();
+
     fs::write(&dir, "not a directory").unwrap();
     lab.run(1);
     let error = || async { lab.status(1).await.schedulers.remove(0).backup_error };
@@ -153,6 +167,7 @@ async fn scheduled_backups_are_rotated_and_failures_are_shown() {
     })
     .await;
     assert_eq!(error().await, "");
+
     let files = || dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
     let kept =
         until("the rotation", || async { Some(files()).filter(|files| files.len() == 3) }).await;

@@ -78,14 +78,17 @@ async fn all_schedulers_publish_location_on_commit() {
         follower.until(FREE, None).await;
         followers.push(follower);
     }
+
     MigrationServiceClient::new(lab.admin(lab.leader().await))
         .create_migration(request())
         .await
         .unwrap();
     target.until(|assignment| assignment.migrations.len() == 1).await;
     report(&target, wire::Side::Target, internal::Milestone::Prepared).await;
+
     let restored = Instant::now();
     report(&target, wire::Side::Target, internal::Milestone::Restored).await;
+
     // The target learns of the commit through its session.
     let commit = async {
         target.until(|assignment| assignment.tasks.len() == 1).await;
@@ -113,6 +116,7 @@ async fn subscription_tracks_address_through_task_lifecycle() {
             .unwrap();
     follower.until(node, Some(underlay(1))).await;
     follower.until(task, None).await;
+
     let mut workloads = WorkloadServiceClient::new(lab.admin(lab.leader().await));
     workloads.apply_workload(workload("redis", 1)).await.unwrap();
     follower.until(task, Some(underlay(1))).await;
@@ -121,11 +125,13 @@ async fn subscription_tracks_address_through_task_lifecycle() {
     let moved = internal::Hello { underlay_ip: underlay(5).to_string(), ..hello("node-1") };
     let leader = lab.leader().await;
     assert!(FakeAgent::attach_as(&lab, leader, "dray://node/node-1", moved.clone()).await.is_err());
+
     let approve = wire::ApproveNodeRequest { name: "node-1".into(), ..Default::default() };
     wire::trust_service_client::TrustServiceClient::new(lab.admin(leader))
         .approve_node(approve)
         .await
         .unwrap();
+
     let mut agent = FakeAgent::attach_with(&lab, moved).await;
     follower.until(node, Some(underlay(5))).await;
     follower.until(task, Some(underlay(5))).await;
@@ -134,11 +140,13 @@ async fn subscription_tracks_address_through_task_lifecycle() {
         .delete_workload(wire::DeleteWorkloadRequest { name: "redis".into(), ..Default::default() })
         .await
         .unwrap();
+
     agent
         .until(|assignment| {
             assignment.tasks.values().all(|task| task.desired == DesiredState::Stop)
         })
         .await;
+
     let stopped = internal::TaskReport {
         task: "redis-0".into(),
         epoch: 1,
@@ -149,6 +157,7 @@ async fn subscription_tracks_address_through_task_lifecycle() {
     agent
         .send(Message::Report(internal::Report { tasks: vec![stopped], ..Default::default() }))
         .await;
+
     follower.until(task, None).await;
 }
 
@@ -173,12 +182,15 @@ async fn leaderless_scheduler_serves_only_stale_subscribers() {
     for id in lab.ids().into_iter().filter(|id| *id != last) {
         lab.kill(id);
     }
+
     let ended =
         timeout(TEST_TIMEOUT, follower.responses.message()).await.expect("the stream should end");
     assert_eq!(ended.unwrap_err().code(), Code::Unavailable);
+
     let refused =
         Subscriber::connect(&lab, last, "dray://node/node-1", follow([FREE])).await.err().unwrap();
     assert_eq!(refused.code(), Code::Unavailable);
+
     let stale_request = EndpointSubscription { allow_stale: true, ..follow([FREE]) };
     let mut follower =
         Subscriber::connect(&lab, last, "dray://node/node-1", stale_request).await.unwrap();

@@ -57,11 +57,13 @@ impl TestCluster {
         let directory = tempfile::tempdir().unwrap();
         let key = ClusterKey::generate().unwrap();
         fs::write(directory.path().join("ca.pem"), key.root()).unwrap();
+
         let (addresses, processes) = Default::default();
         let mut lab = TestCluster { directory, key, addresses, processes, snapshot_entries };
         for id in 1..=voters {
             lab.change_address(id);
         }
+
         lab
     }
 
@@ -70,6 +72,7 @@ impl TestCluster {
         for id in self.ids() {
             self.run(id);
         }
+
         let form = async {
             until("the bootstrap", || async { self.bootstrap(1).await.ok() }).await;
             for id in self.ids().into_iter().skip(1) {
@@ -77,6 +80,7 @@ impl TestCluster {
             }
         };
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(form));
+
         self
     }
 
@@ -195,6 +199,7 @@ impl TestCluster {
         if !self.key_file(id).exists() {
             self.key.save(&self.key_file(id)).unwrap();
         }
+
         let text = format!(
             "id = {id}\ndata_dir = {data:?}\nlisten = \"{listen}\"\nunix_socket = {socket:?}\n\
              cluster_cidr = \"10.88.0.0/16\"\nkey_file = {key:?}\n\
@@ -211,12 +216,14 @@ impl TestCluster {
     /// cluster key.
     pub(crate) fn certificate(&self, uri: &str) -> CertificateFiles {
         static ISSUING: Mutex<()> = Mutex::new(());
+
         let (_issuing, name) = (ISSUING.lock(), uri.replace(['/', ':'], "_"));
         let files = CertificateFiles::in_dir(&self.path(&format!("{name}-{}", self.key.number())));
         if !files.cert.exists() {
             let subject = CertificateSubject::new(uri.parse().unwrap(), CERTIFICATE_LIFETIME);
             self.key.credentials(&subject).unwrap().save(&files).unwrap();
         }
+
         files
     }
 
@@ -263,6 +270,7 @@ impl TestCluster {
             .append(true)
             .open(self.path(&format!("{id}.log")))
             .unwrap();
+
         let child = Command::new(env!("CARGO_BIN_EXE_dray-scheduler"))
             .arg("--config")
             .arg(self.path(&format!("{id}.toml")))
@@ -319,12 +327,14 @@ impl TestCluster {
                     .get_cluster(wire::GetClusterRequest {})
                     .await;
                 let Ok(answer) = answer else { continue };
+
                 let schedulers = answer.into_inner().schedulers;
                 let leader = schedulers.iter().find(|s| s.leader && s.reachable).map(|s| s.id);
                 if let Some(leader) = leader.filter(|id| self.processes.contains_key(id)) {
                     return Some(leader);
                 }
             }
+
             None
         })
         .await
@@ -343,6 +353,7 @@ impl Drop for TestCluster {
             let _ = child.kill();
             let _ = child.wait();
         }
+
         if std::thread::panicking() {
             for id in self.ids() {
                 eprintln!("--- scheduler {id}\n{}", self.log(id));

@@ -25,6 +25,7 @@ async fn large_proposal_from_node_is_rejected_unread() {
         .await
         .unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
+
     // The HTTP/2 flow control window lets a client send 8 MiB before the server reads anything.
     let grown = lab.peak_memory_kib(leader).saturating_sub(before);
     assert!(grown < 16 << 10, "the scheduler's peak memory grew by {grown} KiB");
@@ -38,6 +39,7 @@ async fn idle_connections_do_not_lock_out_nodes() {
     for _ in 0..=HANDSHAKES_PER_ADDRESS {
         silent.push(TcpStream::connect(address).await.unwrap());
     }
+
     timeout(TEST_TIMEOUT, silent.remove(0).read_u8()).await.unwrap().unwrap_err();
     let newest = silent.last_mut().unwrap();
     assert!(
@@ -45,6 +47,7 @@ async fn idle_connections_do_not_lock_out_nodes() {
         "the oldest connection should be evicted, not the newest"
     );
     FakeAgent::attach(&lab, "node-1").await;
+
     for mut connection in silent {
         timeout(TEST_TIMEOUT, connection.read_u8()).await.unwrap().unwrap_err();
     }
@@ -58,6 +61,7 @@ async fn node_reports_cannot_bloat_state() {
     WorkloadServiceClient::new(admin.clone()).apply_workload(workload("redis", 1)).await.unwrap();
     agent.heartbeat(1).await.unwrap();
     agent.until(|assignment| !assignment.tasks.is_empty()).await;
+
     let task = internal::TaskReport {
         task: "redis-0".into(),
         epoch: 1,
@@ -65,11 +69,13 @@ async fn node_reports_cannot_bloat_state() {
         message: format!("first{}last", "ü".repeat(1 << 19)),
         ..Default::default()
     };
+
     let image = |nth| internal::ImageReport {
         reference: format!("postgres:{nth}"),
         digest: "sha256:a".into(),
         ..Default::default()
     };
+
     agent
         .send(Report(internal::Report {
             tasks: vec![task],
@@ -77,11 +83,13 @@ async fn node_reports_cannot_bloat_state() {
             ..Default::default()
         }))
         .await;
+
     let message = until("the report", || async {
         let task = get::<wire::Task>(admin.clone(), "redis-0").await.ok()?;
         Some(task.message).filter(|message| message.starts_with("first"))
     })
     .await;
     assert!(message.len() <= 4096 && message.ends_with("last"), "{} bytes", message.len());
+
     assert_eq!(list::<wire::Image>(admin).await.unwrap().len(), 1);
 }

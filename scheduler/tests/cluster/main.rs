@@ -62,12 +62,15 @@ async fn acknowledged_writes_survive_full_crash() {
         client.apply_workload(workload(&format!("w{n:02}"), 1)).await.unwrap();
         expected.push(format!("w{n:02}"));
     }
+
     for id in lab.ids() {
         lab.kill(id);
     }
+
     for id in lab.ids() {
         lab.run(id);
     }
+
     let leader = lab.leader().await;
     assert_eq!(workload_names(lab.admin(leader)).await, expected);
 }
@@ -80,6 +83,7 @@ async fn invalid_and_dry_run_requests_change_nothing() {
     let refused = client.apply_workload(workload("redis", 1_000_000)).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert_eq!(violations(&refused)[0].field, "spec.replicas");
+
     let dry_run = wire::ApplyWorkloadRequest { validate_only: true, ..workload("redis", 1) };
     let dry_run = client.apply_workload(dry_run).await.unwrap().into_inner();
     assert_eq!(dry_run.change(), wire::Change::Created);

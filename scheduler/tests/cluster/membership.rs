@@ -29,6 +29,7 @@ async fn every_scheduler_is_replaced_without_a_failed_write() {
         lab.add_machine(new);
         let leader = lab.leader().await;
         lab.join(new, leader).await;
+
         // The leader leaves if it is one of the first three.
         let old =
             lab.running().into_iter().filter(|id| *id <= 3).max_by_key(|id| *id == leader).unwrap();
@@ -40,14 +41,18 @@ async fn every_scheduler_is_replaced_without_a_failed_write() {
         };
         assert_eq!(tokio::join!(lab.remove(old, new), write).0.unwrap().voters, 3);
         assert_eq!(lab.wait_for_exit(old).await, Some(3));
+
         names.extend(batch);
     }
+
     for id in [4, 5, 6] {
         lab.kill(id);
     }
+
     for id in [4, 5] {
         lab.run(id);
     }
+
     assert_eq!(workload_names(lab.admin(lab.leader().await)).await, names);
     assert_eq!(lab.status(4).await.removed_schedulers, [1, 2, 3]);
 }
@@ -76,14 +81,17 @@ async fn removal_from_another_cluster_stops_no_scheduler() {
         fs::rename(lab.data_dir(id), lab.path(&format!("first-{id}"))).unwrap();
         fs::create_dir(lab.data_dir(id)).unwrap();
     }
+
     let mut lab = lab.started();
     lab.remove(1, 2).await.unwrap();
     lab.wait_for_exit(1).await;
     lab.kill(3);
+
     for id in [1, 3] {
         copy(&lab.path(&format!("first-{id}")), &lab.data_dir(id));
         lab.run(id);
     }
+
     // Longer than two announcements take.
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     apply(&lab, 1, "alive").await;
@@ -135,9 +143,11 @@ async fn scheduler_that_missed_all_changes_catches_up() {
         lab.remove(old, new).await.unwrap();
         lab.wait_for_exit(old).await;
     }
+
     apply(&lab, 4, "missed").await;
     lab.run(3);
     lab.status(3).await;
+
     assert_eq!(workload_names(lab.admin(3)).await, ["missed"]);
 }
 
@@ -154,10 +164,12 @@ async fn schedulers_change_their_addresses() {
         lab.kill(id);
         lab.change_address(id);
     }
+
     for id in 1..=3 {
         lab.run(id);
         lab.status(id).await;
     }
+
     lab.add(2, 1).await.unwrap();
     lab.add(3, 1).await.unwrap();
     until("all addresses to be in the log", || async {
@@ -168,12 +180,15 @@ async fn schedulers_change_their_addresses() {
         lab.addresses.values().all(is_logged).then_some(())
     })
     .await;
+
     for id in 1..=3 {
         lab.kill(id);
     }
+
     for id in 2..=3 {
         lab.run(id);
     }
+
     assert_eq!(workload_names(lab.admin(lab.leader().await)).await, ["one-moved"]);
 }
 
@@ -182,6 +197,7 @@ async fn cloned_scheduler_refuses_to_start() {
     let mut lab = TestCluster::start();
     let original = fs::read_to_string(lab.path("2.toml")).unwrap();
     lab.addresses.insert(4, free_address());
+
     let clone = original.replace("data-2", "data-4").replace("api-2", "api-4");
     let clone = clone.replace(&lab.addresses[&2].to_string(), &lab.addresses[&4].to_string());
     fs::write(lab.path("4.toml"), clone).unwrap();
@@ -192,5 +208,6 @@ async fn cloned_scheduler_refuses_to_start() {
     lab.kill(2);
     lab.run(4);
     assert_eq!(lab.wait_for_exit(4).await, Some(1));
+
     assert_eq!(lab.log(4).matches("scheduler 2 already runs at").count(), 2);
 }

@@ -37,16 +37,19 @@ async fn with_source(
         internal::Hello { capabilities: Some(capabilities), ..hello }
     };
     let mut source = FakeAgent::attach_with(&lab, able(source)).await;
+
     let leader = lab.leader().await;
     WorkloadServiceClient::new(lab.admin(leader))
         .apply_workload(workload("redis", 1))
         .await
         .unwrap();
+
     // A node without a heartbeat for 400 ms gets no tasks.
     source.heartbeat(0).await.unwrap();
     source.until(|assignment| assignment.tasks.len() == 1).await;
     source.heartbeat(1).await.unwrap();
     source.report_running().await;
+
     until("a running task", || async {
         let task = get::<wire::Task>(lab.admin(leader), "redis-0").await.ok()?;
         (task.phase() == wire::TaskPhase::Running).then_some(())
@@ -107,6 +110,7 @@ async fn preflight_combines_scheduler_and_source_findings() {
             break;
         }
     }
+
     let params = answer.params.unwrap();
     assert_eq!((answer.source.as_str(), answer.target.as_str()), ("node-1", "node-2"));
     assert_eq!(
@@ -115,10 +119,12 @@ async fn preflight_combines_scheduler_and_source_findings() {
     );
     assert_eq!(answer.findings[0].message, "a debugger is attached");
     assert_eq!(answer.estimate.unwrap().memory_bytes, 4096);
+
     let blocked = wire::PreflightMigrationRequest { target: "node-1".into(), ..preflight() };
     let answer = client.preflight_migration(blocked).await.unwrap().into_inner();
     assert_eq!(answer.findings[0].severity(), wire::Severity::Blocker);
     assert_eq!(answer.findings[0].message, "task redis-0 is already on node-1");
+
     let unknown = wire::PreflightMigrationRequest { task: "redis-9".into(), ..preflight() };
     assert_eq!(
         client.preflight_migration(unknown).await.unwrap_err().code(),
@@ -137,6 +143,7 @@ async fn unreachable_source_is_a_blocker() {
     let mut client = MigrationServiceClient::new(lab.admin(lab.leader().await));
     let answer = client.preflight_migration(preflight()).await.unwrap().into_inner();
     let [finding] = answer.findings.as_slice() else { panic!("{:?}", answer.findings) };
+
     assert_eq!(finding.severity(), wire::Severity::Blocker);
     let expected_prefix = "node-1 failed to inspect the task, so a migration cannot start: ";
     assert!(
@@ -151,22 +158,26 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
     let follower = lab.follower().await;
     let mut client = MigrationServiceClient::new(lab.admin(follower));
     client.create_migration(request()).await.unwrap();
+
     let mut watch = client
         .watch_migrations(wire::WatchMigrationsRequest::default())
         .await
         .unwrap()
         .into_inner();
+
     target.until(|assignment| assignment.migrations.len() == 1).await;
     report(&target, wire::Side::Target, internal::Milestone::Prepared).await;
     source
         .until(|a| a.migrations.values().any(|m| m.phase == dray_model::MigrationPhase::Prepared))
         .await;
     report(&source, wire::Side::Source, internal::Milestone::PreCopy).await;
+
     // Progress reported before the transfer has started is discarded.
     until("the transfer", || async {
         (migration(lab.admin(follower)).await.phase() == PreCopy).then_some(())
     })
     .await;
+
     for round in [1, 2] {
         progress(&source, round).await;
         // Progress from any node but the source is ignored.
@@ -185,6 +196,7 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
             .await
             .expect("the watch should report the progress");
     }
+
     for scheduler in lab.ids() {
         until("the last round", || async {
             let now = migration(lab.admin(scheduler)).await.progress?;
@@ -192,12 +204,14 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
         })
         .await;
     }
+
     report(&target, wire::Side::Target, internal::Milestone::Restored).await;
     until("the commit", || async {
         let now = migration(lab.admin(follower)).await;
         (now.phase() == Committed && now.progress.is_none()).then_some(())
     })
     .await;
+
     let phases: Vec<_> =
         migration(lab.admin(follower)).await.history.iter().map(|t| t.phase()).collect();
     assert_eq!(

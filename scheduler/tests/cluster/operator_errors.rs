@@ -86,6 +86,7 @@ async fn follower_with_stale_disk_is_quarantined() {
     let leader = lab.leader().await;
     let follower = lab.follower().await;
     copy(&lab.data_dir(follower), &lab.path("old"));
+
     for name in ["a", "b"] {
         // The follower responds only once it has the entry, and by then it has acknowledged the
         // previous one.
@@ -94,6 +95,7 @@ async fn follower_with_stale_disk_is_quarantined() {
             .await
             .unwrap();
     }
+
     lab.kill(follower);
     copy(&lab.path("old"), &lab.data_dir(follower));
     for start in 1..=2 {
@@ -101,10 +103,12 @@ async fn follower_with_stale_disk_is_quarantined() {
         wait_for_log(&lab, follower, "its data directory is an outdated copy", start).await;
         lab.kill(follower);
     }
+
     assert!(
         lab.data_dir(follower).join("quarantine").exists()
             && !lab.log(follower).contains("panicked")
     );
+
     assert_eq!(workload_names(lab.admin(leader)).await, ["a", "b"]);
 }
 
@@ -120,6 +124,7 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
             .err()
             .unwrap()
     };
+
     let ahead = internal::LogPosition { index: position.index + 1_000, ..position };
     let foreign = claim("node-3", internal::LogPosition { cluster: 7, ..position }).await;
     assert!(
@@ -134,6 +139,7 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
         lab.status(leader).await.hold.unwrap().nodes,
         [("node-2".into(), ahead.index)].into()
     );
+
     let refused = WorkloadServiceClient::new(lab.admin(leader))
         .apply_workload(workload("a", 0))
         .await
@@ -148,6 +154,7 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
         })
         .await
         .unwrap();
+
     claim("node-2", internal::LogPosition { generation: 2, ..ahead }).await;
     let hello = internal::Hello { seen: Some(ahead), ..hello("node-2") };
     assert_eq!(FakeAgent::attach_with(&lab, hello).await.welcome.position.unwrap().generation, 2);

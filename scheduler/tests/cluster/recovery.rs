@@ -44,12 +44,14 @@ async fn lagging_follower_catches_up_from_snapshot() {
     let late = lab.follower().await;
     lab.kill(late);
     write_many_entries(lab.admin(leader)).await;
+
     assert!(
         lab.data_dir(leader)
             .read_dir()
             .unwrap()
             .any(|file| { file.unwrap().file_name().to_string_lossy().starts_with("snapshot-") })
     );
+
     lab.run(late);
     until("the lagging follower to catch up", || async {
         let ahead = applied(&lab, leader, leader).await;
@@ -57,9 +59,11 @@ async fn lagging_follower_catches_up_from_snapshot() {
         (behind >= ahead).then_some(())
     })
     .await;
+
     let mut client = WorkloadServiceClient::new(lab.admin(late));
     let last = get::<wire::Workload>(lab.admin(late), "w31").await.unwrap();
     assert_eq!(last.metadata().labels["n"], "99");
+
     // After a snapshot, the follower has the state but not the changes that led to it.
     let request = wire::WatchWorkloadsRequest { after_index: 2, ..Default::default() };
     let mut watch = client.watch_workloads(request).await.unwrap().into_inner();
@@ -78,6 +82,7 @@ async fn corrupt_log_is_rejected_with_reason() {
     for n in 0..5 {
         client.apply_workload(workload(&format!("w{n}"), 0)).await.unwrap();
     }
+
     lab.kill(leader);
     let path = lab.data_dir(leader).join("raft.log");
     let mut bytes = std::fs::read(&path).unwrap();
@@ -88,6 +93,7 @@ async fn corrupt_log_is_rejected_with_reason() {
         lab.log(leader).contains("is corrupt at byte").then_some(())
     })
     .await;
+
     let other = lab.leader().await;
     assert_eq!(
         crate::lab::workload_names(lab.admin(other)).await.len(),

@@ -71,6 +71,7 @@ impl NodeImageService for FakePeer {
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_is_found_under_any_spelling() {
     const SPELLING: &str = "Registry.Example.com:443";
+
     let (lab, admin) = TestCluster::start_single().await;
     live_node(&lab, "node-1").await;
     let mut client = RegistryServiceClient::new(admin.clone());
@@ -83,6 +84,7 @@ async fn registry_is_found_under_any_spelling() {
         .await
         .unwrap();
     check_reads::<wire::Registry>(&admin, "registry.example.com").await;
+
     let found = get::<wire::Registry>(admin.clone(), SPELLING).await.unwrap();
     assert_eq!(found.name(), "registry.example.com");
     let settings = found.settings.unwrap();

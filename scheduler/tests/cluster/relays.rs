@@ -97,6 +97,7 @@ impl PeerService for FakePeer {
             check: "Traced".into(),
             message: "a debugger is attached".into(),
         };
+
         let estimate = wire::MigrationEstimate { memory_bytes: 4096, ..Default::default() };
         Ok(Response::new(internal::PreflightResponse {
             findings: vec![blocker],
@@ -236,6 +237,7 @@ impl PeerService for FakePeer {
                 size += chunk.len();
             }
         }
+
         let digest = format!("sha256:{}", "1".repeat(64));
         let image = internal::StoredImage {
             reference: format!("size:{size}"),
@@ -275,11 +277,13 @@ impl PeerService for FakePeer {
                 size_bytes += chunk.len() as u64;
             }
         }
+
         let spec = dray_api::manifest::check_workload(workload("redis", 1).workload.unwrap())
             .unwrap()
             .spec;
         let subject = serde_json::json!({ "task": "redis-0", "labels": {}, "spec": spec, "revision": 1, "ip": "10.88.0.9" });
         let file = wire::CheckpointFile { digest: "sha256:c".into(), size_bytes, at: from_ms(1) };
+
         Ok(Response::new(internal::StoredCheckpoint {
             subject: subject.to_string().into_bytes().into(),
             file: Some(file),
@@ -339,9 +343,11 @@ impl PeerService for FakePeer {
                         .await;
                 }
             }
+
             let _ =
                 output.send(Ok(wire::ExecResponse { message: Some(Output::ExitCode(7)) })).await;
         });
+
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
 }
@@ -356,6 +362,7 @@ async fn with_task() -> (TestCluster, FakePeer, FakeAgent) {
         .apply_workload(workload("redis", 1))
         .await
         .unwrap();
+
     // A node without a heartbeat for half a second gets no tasks.
     agent.heartbeat(1).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
@@ -399,10 +406,12 @@ async fn revocation_ends_the_exec_of_a_client_that_does_not_read() {
         ContainerServiceClient::new(lab.channel_as("dray://user/ann", lab.follower().await));
     let (input, messages) = mpsc::channel(4);
     input.send(start("redis-0")).await.unwrap();
+
     let _unread = client.exec(ReceiverStream::new(messages)).await.unwrap();
     input.send(wire::ExecRequest { message: Some(Input::Stdin("yes".into())) }).await.unwrap();
     assert_eq!(peer.count(), 1);
     lab.put_user("ann", &[]).await;
+
     until("the agent's side to end", || async { (peer.count() == 0).then_some(()) }).await;
 }
 
@@ -420,6 +429,7 @@ async fn forward_resolves_an_address_and_relays_data() {
     for data in ["redis-0:6379", "ping"] {
         assert_eq!(output.message().await.unwrap().unwrap().data, data);
     }
+
     assert_eq!(output.message().await.unwrap(), None);
 }
 
@@ -433,6 +443,7 @@ async fn logs_stream_closes_when_client_disconnects() {
     assert_eq!(peer.count(), 1);
     drop(logs);
     until("the agent's side to end", || async { (peer.count() == 0).then_some(()) }).await;
+
     let unknown = wire::LogsRequest { task: "redis-9".into(), ..Default::default() };
     let refused = client.logs(unknown).await.unwrap_err();
     assert_eq!((refused.code(), Reason::of(&refused)), (Code::NotFound, Some(Reason::NotFound)));
@@ -454,6 +465,7 @@ async fn imported_image_is_listed_immediately() {
         (image.name(), image.nodes.as_slice()),
         ("size:3145728", &["node-1".to_owned()][..])
     );
+
     assert!(
         list::<wire::Image>(channel)
             .await
@@ -461,10 +473,12 @@ async fn imported_image_is_listed_immediately() {
             .iter()
             .any(|known| known.name() == image.name())
     );
+
     let delete = |name: &str| wire::DeleteImageRequest { name: name.into(), ..Default::default() };
     assert_eq!(client.delete_image(delete(image.name())).await.unwrap().into_inner(), image);
     let unknown = client.delete_image(delete("none:1")).await.unwrap_err();
     assert_eq!((unknown.code(), Reason::of(&unknown)), (Code::NotFound, Some(Reason::NotFound)));
+
     let used = client.delete_image(delete("redis:7")).await.unwrap_err();
     assert_eq!((used.code(), Reason::of(&used)), (Code::FailedPrecondition, Some(Reason::InUse)));
     let refused = client.import_image(tokio_stream::iter([chunk()])).await.unwrap_err();

@@ -32,12 +32,14 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
     for number in 0..150 {
         put(&lab, &format!("hunter2-{number}")).await.unwrap();
     }
+
     let reveal = || wire::RevealSecretRequest { name: "db".into(), key: "password".into() };
     let source = || internal::SecretSource {
         kind: internal::SecretKind::Secret.into(),
         reference: "db/password".into(),
         pin: None,
     };
+
     for id in lab.ids() {
         let shown = SecretServiceClient::new(lab.admin(id))
             .reveal_secret(reveal())
@@ -45,6 +47,7 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
             .unwrap()
             .into_inner();
         assert_eq!(shown.values["password"], "hunter2-149");
+
         let node = lab.channel_as("dray://node/node-1", id);
         let refused = [
             SecretServiceClient::new(node.clone()).reveal_secret(reveal()).await.map(drop),
@@ -59,6 +62,7 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
         disk.contains("PutSecret") && disk.contains("\"previous\""),
         "the search should cover both the log and a snapshot"
     );
+
     for form in ["hunter2", "aHVudGVy", "104,117,110,116"] {
         assert!(!disk.contains(form), "found the plaintext {form} on disk");
     }
@@ -67,17 +71,20 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
 /// Returns the contents of all files under `path` as text, including decompressed zstd data.
 pub(crate) fn text_below(path: &std::path::Path) -> String {
     const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+
     if path.is_dir() {
         return fs::read_dir(path)
             .unwrap()
             .map(|entry| text_below(&entry.unwrap().path()))
             .collect();
     }
+
     let bytes = fs::read(path).unwrap();
     let mut unpacked = Vec::new();
     if let Some(start) = bytes.windows(4).position(|four| four == ZSTD_MAGIC) {
         // Ignore errors: the decoder fails on the bytes after the frame.
         let _ = zstd::stream::copy_decode(&bytes[start..], &mut unpacked);
     }
+
     String::from_utf8_lossy(&[bytes, unpacked].concat()).into()
 }

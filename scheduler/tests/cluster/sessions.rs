@@ -23,6 +23,7 @@ async fn task_is_scheduled_and_reported_running() {
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     assert_eq!(agent.welcome.cluster_cidr, "10.88.0.0/16");
     assert_eq!(agent.welcome.lease_ms, 1_000);
+
     let follower = lab.follower().await;
     WorkloadServiceClient::new(lab.admin(follower))
         .apply_workload(workload("redis", 2))
@@ -31,11 +32,13 @@ async fn task_is_scheduled_and_reported_running() {
     agent.until(|assignment| assignment.tasks.len() == 2).await;
     agent.heartbeat(1).await.unwrap();
     agent.report_running().await;
+
     until("running tasks", || async {
         let task = task(&lab, "redis-1").await;
         (task.phase() == wire::TaskPhase::Running && task.node == "node-1").then_some(())
     })
     .await;
+
     assert_eq!(get::<wire::Node>(lab.admin(follower), "node-1").await.unwrap().tasks, 2);
 }
 
@@ -49,6 +52,7 @@ async fn lost_node_tasks_are_rescheduled() {
     request.workload.as_mut().unwrap().spec.as_mut().unwrap().lease =
         dray_proto::time::duration(Duration::from_secs(1));
     WorkloadServiceClient::new(lab.admin(leader)).apply_workload(request).await.unwrap();
+
     let first = until("the task to be scheduled", || async {
         Some(task(&lab, "redis-0").await.node).filter(|n| !n.is_empty())
     });
@@ -57,6 +61,7 @@ async fn lost_node_tasks_are_rescheduled() {
     let (silent, other) = if first == "node-1" { (one, two) } else { (two, one) };
     silent.until(|assignment| assignment.tasks.len() == 1 && !assignment.peers.is_empty()).await;
     silent.report_running().await;
+
     // To declare a node lost, the leader must reach half of the nodes that the node knows. So the
     // silent node must first confirm that it knows the other node.
     silent.heartbeat(1).await.unwrap();
@@ -67,6 +72,7 @@ async fn lost_node_tasks_are_rescheduled() {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     let moved = task(&lab, "redis-0").await;
     assert!(moved.node != first && moved.epoch == 2, "{moved:?}");
     assert!(silent.heartbeat(2).await.is_err(), "the session of a lost node must stay closed");
@@ -95,6 +101,7 @@ async fn attach_requires_leader_and_matching_certificate() {
     let refused = attach(follower, "dray://node/node-1", "node-1").await;
     assert_eq!(Reason::of(&refused), Some(Reason::NotLeader));
     assert_eq!(leader_hint(&refused), Some(lab.addresses[&leader].to_string().as_str()));
+
     for holder in ["dray://node/node-2", "dray://user/admin", "dray://scheduler/1"] {
         assert_eq!(
             attach(leader, holder, "node-1").await.code(),
@@ -117,9 +124,11 @@ async fn agent_reattaches_after_failover() {
     agent.report_running().await;
     lab.kill(leader);
     assert!(agent.heartbeat(9).await.is_err());
+
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     agent.heartbeat(1).await.unwrap();
     assert_eq!(agent.assignment.tasks.len(), 1);
+
     assert_eq!(task(&lab, "redis-0").await.epoch, 1, "the task should not have been rescheduled");
 }
 
@@ -128,10 +137,12 @@ async fn paused_leader_does_not_extend_leases() {
     let lab = TestCluster::start();
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     agent.heartbeat(1).await.unwrap();
+
     let sleeper = lab.leader().await;
     lab.signal(sleeper, "STOP");
     let mut others = lab.ids();
     others.retain(|id| *id != sleeper);
+
     until("another leader", || async {
         let status = ClusterServiceClient::new(lab.admin(others[0]))
             .get_cluster(wire::GetClusterRequest {})
@@ -140,6 +151,7 @@ async fn paused_leader_does_not_extend_leases() {
         status.into_inner().schedulers.iter().any(|s| s.leader && s.id != sleeper).then_some(())
     })
     .await;
+
     // The old leader receives this heartbeat when it resumes, while it still believes that it is
     // the leader.
     agent
@@ -149,6 +161,7 @@ async fn paused_leader_does_not_extend_leases() {
             is_unanswered: false,
         }))
         .await;
+
     tokio::time::sleep(Duration::from_millis(100)).await;
     lab.signal(sleeper, "CONT");
     let refused = agent.heartbeat(2).await.unwrap_err();
@@ -164,18 +177,21 @@ async fn leader_without_quorum_acknowledges_nothing() {
     for id in followers.iter() {
         lab.signal(*id, "STOP");
     }
+
     let refused = agent.heartbeat(1).await.unwrap_err();
     assert_eq!(
         Reason::of(&refused),
         Some(Reason::NotLeader),
         "the leader should step down: {refused:?}"
     );
+
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
     let refused = client.apply_workload(workload("redis", 0)).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     for id in followers.iter() {
         lab.signal(*id, "CONT");
     }
+
     until("a quorum", || async { client.clone().apply_workload(workload("redis", 0)).await.ok() })
         .await;
 }

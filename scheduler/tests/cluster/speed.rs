@@ -32,6 +32,7 @@ fn raw_syncs(directory: &Path) -> [String; 2] {
             file.write_all_at(&vec![0; 4 << 20], 0).unwrap();
             file.sync_all().unwrap();
         }
+
         let one = |n: u64| {
             let started = Instant::now();
             file.write_all_at(&[7; 512], n * 512).unwrap();
@@ -61,6 +62,7 @@ async fn commit_latency_and_throughput() {
     let leader = lab.leader().await;
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
     client.apply_workload(workload("w", 0)).await.unwrap();
+
     let [overwriting, growing] = raw_syncs(&lab.data_dir(leader));
     println!("raw 512 byte write + fdatasync, overwriting: {overwriting}");
     println!("raw 512 byte write + fdatasync, growing:     {growing}");
@@ -68,11 +70,13 @@ async fn commit_latency_and_throughput() {
         "commit through the leader:   {}",
         percentiles(sequential_writes(lab.admin(leader), 300).await)
     );
+
     let follower = lab.follower().await;
     println!(
         "commit through a follower:   {}",
         percentiles(sequential_writes(lab.admin(follower), 300).await)
     );
+
     for writers in [16, 256] {
         let count = 8_000 / writers;
         let started = Instant::now();
@@ -81,13 +85,16 @@ async fn commit_latency_and_throughput() {
             .map(|n| tokio::spawn(sequential_writes(channels[n % 4].clone(), count)))
             .collect();
         let number = writers.len();
+
         let mut took = Vec::new();
         for writer in writers {
             took.extend(writer.await.unwrap());
         }
+
         let rate = took.len() as f64 / started.elapsed().as_secs_f64();
         println!("{number} writers: {rate:.0} commits per second, {}", percentiles(took));
     }
+
     let [overwriting, _] = raw_syncs(&lab.data_dir(leader));
     println!("raw fdatasync, overwriting, afterwards: {overwriting}");
 }
@@ -116,6 +123,7 @@ async fn scheduling_throughput() {
     for n in 1..=5 {
         agents.push(large_node(&lab, &format!("node-{n}")).await);
     }
+
     let leader = lab.leader().await;
     for replicas in [1_000, 10_000] {
         let started = Instant::now();
@@ -125,9 +133,11 @@ async fn scheduling_throughput() {
             .apply_workload(workload(&name, replicas))
             .await
             .unwrap();
+
         let all =
             || async { (placed(lab.admin(leader)).await? == before + replicas).then_some(()) };
         until("every task to be placed", all).await;
+
         let took = started.elapsed();
         println!(
             "{replicas} tasks created and placed in {took:?}: {:.0}/s",
@@ -143,6 +153,7 @@ async fn failover_time() {
     let _agent = large_node(&lab, "node-1").await;
     let leader = lab.leader().await;
     WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("w", 1)).await.unwrap();
+
     let mut took = Vec::new();
     for replicas in 2..22 {
         let leader = lab.leader().await;
@@ -150,12 +161,14 @@ async fn failover_time() {
         let mut client = WorkloadServiceClient::new(lab.admin(other));
         let channel = lab.admin(other);
         lab.kill(leader);
+
         let started = Instant::now();
         until("the next leader", || {
             let mut client = client.clone();
             async move { client.scale_workload(scale("w", replicas)).await.ok() }
         })
         .await;
+
         until("a task to be placed", || async {
             (placed(channel.clone()).await? == replicas).then_some(())
         })
@@ -163,7 +176,9 @@ async fn failover_time() {
         took.push(started.elapsed());
         client.scale_workload(scale("w", replicas)).await.unwrap();
         lab.run(leader);
+
         until("the old leader to be back", || async { placed(lab.admin(leader)).await }).await;
     }
+
     println!("time from leader kill to next placement: {}", percentiles(took));
 }

@@ -70,11 +70,14 @@ async fn next_renewal(agent: &mut FakeAgent) -> internal::Renewal {
                 is_unanswered: false,
             }))
             .await;
+
         if let Renewal(renewal) = agent.next().await.unwrap() {
             return renewal;
         }
+
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     panic!("no renewal");
 }
 
@@ -141,13 +144,16 @@ async fn node_is_limited_approved_and_revoked() {
     let credentials = Credentials::load(&lab.certificate("dray://node/node-1")).unwrap();
     let mut witness = FakeAgent::attach(&lab, "node-2").await;
     attach(&lab, &credentials, hello("node-1")).await.unwrap();
+
     let greedy =
         internal::Hello { labels: [("pci".into(), "yes".into())].into(), ..hello("node-1") };
     attach(&lab, &credentials, greedy.clone()).await.unwrap();
+
     let labels = async || {
         get::<wire::Node>(admin.clone(), "node-1").await.unwrap().metadata_mut().labels.len()
     };
     assert_eq!(labels().await, 0);
+
     let claims = lab.status(1).await.unapproved_nodes["node-1"].clone();
 
     let moved = internal::Hello { underlay_ip: "10.77.0.9".into(), ..greedy };
@@ -156,6 +162,7 @@ async fn node_is_limited_approved_and_revoked() {
         Reason::NodeNotApproved,
         "10.77.0.9",
     );
+
     let approve =
         |claims| wire::ApproveNodeRequest { name: "node-1".into(), claims, validate_only: false };
     assert_refused(
@@ -163,6 +170,7 @@ async fn node_is_limited_approved_and_revoked() {
         Reason::EtagMismatch,
         "has changed",
     );
+
     trust(&lab).await.approve_node(approve(String::new())).await.unwrap();
     let mut agent = attach(&lab, &credentials, moved.clone()).await.unwrap();
     assert_eq!(labels().await, 1);
@@ -174,6 +182,7 @@ async fn node_is_limited_approved_and_revoked() {
         witness.heartbeat(sequence).await.unwrap();
         assert!(sequence < 10_000, "the session has outlived its key");
     }
+
     assert!(attach(&lab, &credentials, moved).await.is_err());
     let mut witness = FakeAgent::attach(&lab, "node-2").await;
     assert_eq!(
@@ -189,6 +198,7 @@ async fn expired_certificate_is_renewed_only_for_an_enrolled_key() {
     let node = Peer::Node("node-1".parse().unwrap());
     let mut subject = CertificateSubject::new(node, Duration::ZERO);
     subject.expires_ms -= 60 * 24 * 3_600_000;
+
     let expired = Credentials::new(
         lab.key.root(),
         &lab.key.issue(&subject, &key.public()).unwrap(),
@@ -200,10 +210,12 @@ async fn expired_certificate_is_renewed_only_for_an_enrolled_key() {
     let (_, token) = new_token(&lab, wire::JoinTokenKind::Reusable).await;
     let issued = join(lab.anonymous(1), &token, "node-1", &key).await.unwrap().credentials.unwrap();
     assert!(attach(&lab, &expired, hello("node-1")).await.is_err());
+
     let current = Credentials::new(&issued.roots, &issued.certificate, &key.text()).unwrap();
     attach(&lab, &current, hello("node-1")).await.unwrap();
     let renewal = next_renewal(&mut attach(&lab, &expired, hello("node-1")).await.unwrap()).await;
     expired.renew(&renewal).unwrap();
+
     assert!(expired.certificate().unwrap().expires_ms > renewal.time_ms);
 }
 
@@ -212,12 +224,14 @@ async fn rotation_shuts_out_the_old_key_and_keeps_secrets() {
     let mut lab = TestCluster::start();
     let node = Credentials::load(&lab.certificate("dray://node/node-1")).unwrap();
     attach(&lab, &node, hello("node-1")).await.unwrap();
+
     let token = lab.put_user("alice", &["admin"]).await;
     let servers: Vec<String> = lab.addresses.values().map(ToString::to_string).collect();
     let alice =
         Client::with_servers(&servers, &Credentials::anonymous(&token.ca_certificate).unwrap())
             .unwrap();
     let alice = alice.with_token(&token.text).unwrap();
+
     let put = async || {
         alice
             .call(async |to| SecretServiceClient::new(to).put_secret(password("hunter2")).await)
@@ -231,6 +245,7 @@ async fn rotation_shuts_out_the_old_key_and_keeps_secrets() {
         Reason::ClusterKey,
         "use a token",
     );
+
     let absent = lab.follower().await;
     lab.kill(absent);
     for _ in 0..2 {
@@ -239,6 +254,7 @@ async fn rotation_shuts_out_the_old_key_and_keeps_secrets() {
             .await;
         assert_eq!(started.unwrap().number, 2);
     }
+
     assert_eq!(lab.status(lab.leader().await).await.key_number, 1);
     lab.run(absent);
     let file = alice.call(async |to| {
@@ -246,6 +262,7 @@ async fn rotation_shuts_out_the_old_key_and_keeps_secrets() {
     });
     let stolen =
         std::mem::replace(&mut lab.key, ClusterKey::parse(&file.await.unwrap().text).unwrap());
+
     for id in lab.ids() {
         until("the rotation", || async { (lab.status(id).await.key_number == 2).then_some(()) })
             .await;
@@ -259,12 +276,14 @@ async fn rotation_shuts_out_the_old_key_and_keeps_secrets() {
         get::<wire::Secret>(channel(&lab, 1, &forged), "db").await.err()
     })
     .await;
+
     let refused = Client::with_servers(&servers[..1], &forged)
         .unwrap()
         .get::<wire::Secret>("db")
         .await
         .unwrap_err();
     assert!(refused.to_string().contains("doesn't accept"), "{refused}");
+
     // The node was offline throughout.
     let renewal = next_renewal(&mut attach(&lab, &node, hello("node-1")).await.unwrap()).await;
     assert!(renewal.roots == lab.key.root() && !renewal.certificate.is_empty());
@@ -273,6 +292,7 @@ async fn rotation_shuts_out_the_old_key_and_keeps_secrets() {
         || crate::secrets::text_below(&lab.data_dir(1)).contains("Reencrypt").then_some(());
     until("the new ciphertext", || std::future::ready(is_reencrypted())).await;
     assert_eq!(put().await.unwrap().change(), wire::Change::Unchanged);
+
     let reveal = wire::RevealSecretRequest { name: "db".into(), key: "password".into() };
     let shown = SecretServiceClient::new(lab.admin(absent))
         .reveal_secret(reveal)

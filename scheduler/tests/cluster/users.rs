@@ -68,6 +68,7 @@ async fn every_call_requires_its_right_over_grpc_and_rest() {
     apply(&admin, NAMESPACES).await.unwrap();
     let routes = route::routes(&DescriptorPool::decode(dray_proto::DESCRIPTORS).unwrap());
     assert!(routes.len() > 120, "{} routes", routes.len());
+
     let check = async |channel: Channel,
                        route: &Route,
                        refusal: Option<(Code, StatusCode)>,
@@ -77,6 +78,7 @@ async fn every_call_requires_its_right_over_grpc_and_rest() {
         let code =
             call(&channel, &route.call, &[]).await.map(|status| status.code()).filter(is_refusal);
         assert_eq!(code, refusal.map(|(code, _)| code), "{who}: {}", route.call.name());
+
         let path = route.path.split(['{', '}']).step_by(2).collect::<Vec<_>>().join("x")
             + "?noSuchField=1";
         let status = send(&channel, &route.verb, &path, JSON).await.unwrap().status();
@@ -86,6 +88,7 @@ async fn every_call_requires_its_right_over_grpc_and_rest() {
             "{who}: {path}"
         );
     };
+
     let denied = (Code::PermissionDenied, StatusCode::FORBIDDEN);
     let forged = format!("dray_admin_0_{}", "0".repeat(54));
     for route in &routes {
@@ -94,8 +97,10 @@ async fn every_call_requires_its_right_over_grpc_and_rest() {
         check(lab.anonymous(1), route, unknown, "anonymous").await;
         check(lab.anonymous(1).with_token(&forged).unwrap(), route, unknown, "forged").await;
     }
+
     let node = lab.channel_as("dray://node/node-1", 1);
     join_all(routes.iter().map(|route| check(node.clone(), route, Some(denied), "node"))).await;
+
     // Each role with its rank, and whether it is cluster-wide.
     for (role, rank, is_wide) in [
         ("", 0, false),
@@ -128,6 +133,7 @@ fn about_blog(of: MessageDescriptor, method: &MethodDescriptor) -> DynamicMessag
         "EventService" => "1",
         _ => "db.blog",
     };
+
     let mut message = DynamicMessage::new(of.clone());
     for field in of.fields() {
         let text = |text: &str| Value::String(text.into());
@@ -155,8 +161,10 @@ fn about_blog(of: MessageDescriptor, method: &MethodDescriptor) -> DynamicMessag
             ("replicas", _) => Value::U32(1),
             _ => continue,
         };
+
         message.set_field(&field, value);
     }
+
     message
 }
 
@@ -174,6 +182,7 @@ async fn no_call_reaches_into_another_namespace() {
         });
         WorkloadServiceClient::new(admin.clone()).apply_workload(request).await.unwrap();
     }
+
     let ann = user_with(&lab, "ann", &["operator:shop"], 1).await;
     let pool = DescriptorPool::decode(dray_proto::DESCRIPTORS).unwrap();
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
@@ -191,9 +200,11 @@ async fn no_call_reaches_into_another_namespace() {
             );
         }
     }
+
     assert_eq!(workload_names(ann.clone()).await, ["db.shop"]);
     assert_eq!(names(&list::<wire::Namespace>(ann.clone()).await.unwrap()), ["shop"]);
     assert_eq!(names(&list::<wire::Ingress>(ann.clone()).await.unwrap()), ["db.shop"]);
+
     let events = list::<wire::Event>(ann.clone()).await.unwrap();
     assert!(
         !events.is_empty() && events.iter().all(|event| event.object.ends_with("shop")),
@@ -207,6 +218,7 @@ async fn no_call_reaches_into_another_namespace() {
     let backups = "{apiVersion: dray/v1, kind: BackupSchedule, metadata: {name: b.shop}, \
         spec: {repository: /b, secret: s, interval: 1h}}";
     let quota = NAMESPACES.lines().next().unwrap();
+
     for (channel, manifest) in
         [(&bob, admin_role), (&ann, admin_role), (&ann, quota), (&ann, backups)]
     {
@@ -216,6 +228,7 @@ async fn no_call_reaches_into_another_namespace() {
             "{manifest}"
         );
     }
+
     apply(&bob, quota).await.unwrap();
 }
 
@@ -226,6 +239,7 @@ async fn revocation_ends_open_calls() {
     let follower = lab.follower().await;
     let mut users = UserServiceClient::new(admin.clone());
     WorkloadServiceClient::new(admin.clone()).apply_workload(workload("db", 1)).await.unwrap();
+
     let kept = lab.put_user("ann", &["admin"]).await;
     let revoked = lab.put_user("ann", &["admin"]).await;
     let [kept, by_token] =
@@ -233,6 +247,7 @@ async fn revocation_ends_open_calls() {
     let demoted = user_with(&lab, "bob", &["viewer"], follower).await;
     let deleted = "dray://user/cid";
     lab.put_user("cid", &["viewer"]).await;
+
     let identity =
         UserServiceClient::new(by_token.clone()).get_identity(wire::GetIdentityRequest {}).await;
     let identity = identity.unwrap().into_inner();
@@ -246,21 +261,25 @@ async fn revocation_ends_open_calls() {
             .await
             .unwrap()
             .into_inner();
+
         let request = wire::WaitWorkloadRequest {
             name: "db".into(),
             condition: "Deleted".into(),
             ..Default::default()
         };
+
         ends.push(tokio::spawn(watch.try_for_each(async |_| Ok(()))));
         ends.push(tokio::spawn(async {
             WorkloadServiceClient::new(channel).wait_workload(request).await.map(drop)
         }));
     }
+
     let id = identity.token.unwrap().id;
     users
         .delete_token(wire::DeleteTokenRequest { name: "ann".into(), id, ..Default::default() })
         .await
         .unwrap();
+
     let write = WorkloadServiceClient::new(by_token).apply_workload(workload("late", 0)).await;
     assert_eq!(write.unwrap_err().code(), Code::Unauthenticated);
     lab.put_user("bob", &["metrics"]).await;
@@ -268,6 +287,7 @@ async fn revocation_ends_open_calls() {
         .delete_user(wire::DeleteUserRequest { name: "cid".into(), ..Default::default() })
         .await
         .unwrap();
+
     let ends = timeout(TEST_TIMEOUT, join_all(ends)).await.unwrap();
     let codes: Vec<_> = ends.into_iter().map(|end| end.unwrap().unwrap_err().code()).collect();
     assert_eq!(
@@ -279,6 +299,7 @@ async fn revocation_ends_open_calls() {
     while surviving.next().await.unwrap().unwrap().0 != wire::WatchEventType::Deleted {}
     assert_eq!(names(&list::<wire::User>(kept.clone()).await.unwrap()), ["admin", "ann", "bob"]);
     assert_eq!(get::<wire::User>(kept, "ann").await.unwrap().status.unwrap().tokens.len(), 1);
+
     // A new user of the same name doesn't bring the old certificate back.
     apply(
         &admin,
@@ -286,6 +307,7 @@ async fn revocation_ends_open_calls() {
     )
     .await
     .unwrap();
+
     for holder in [deleted, "dray://user/root"] {
         let refused = list::<wire::Workload>(lab.channel_as(holder, follower)).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unauthenticated, "{holder}");
@@ -298,18 +320,22 @@ async fn scheduler_that_missed_a_revocation_accepts_no_write() {
     live_node(&lab, "node-1").await;
     let lagging = lab.follower().await;
     let ann = user_with(&lab, "ann", &["admin"], lagging).await;
+
     // A scheduler persists that an entry is committed along with a later entry.
     let mut workloads = WorkloadServiceClient::new(ann.clone());
     for name in ["db", "later"] {
         workloads.apply_workload(workload(name, 0)).await.unwrap();
     }
+
     lab.kill(lagging);
     let delete = wire::DeleteUserRequest { name: "ann".into(), ..Default::default() };
     UserServiceClient::new(lab.admin(lab.leader().await)).delete_user(delete).await.unwrap();
+
     let others = lab.running();
     for id in others.iter() {
         lab.signal(*id, "STOP");
     }
+
     lab.run(lagging);
     let mut users = UserServiceClient::new(ann);
     until("the stale scheduler", || {
@@ -317,6 +343,7 @@ async fn scheduler_that_missed_a_revocation_accepts_no_write() {
         async move { users.get_identity(wire::GetIdentityRequest {}).await.ok() }
     })
     .await;
+
     let request = wire::CreateTokenRequest { name: "admin".into(), ..Default::default() };
     // This update passes no read barrier.
     let update = workloads.apply_workload(workload("db", 1));
@@ -344,6 +371,7 @@ async fn audit_entry_of_a_huge_request_stays_small_enough_to_export() {
         .create_migration_group(request)
         .await
         .unwrap_err();
+
     let request = wire::ExportAuditLogRequest { user: "ann".into(), since: None };
     let first = UserServiceClient::new(admin)
         .export_audit_log(request)
@@ -366,6 +394,7 @@ async fn audit_log_merges_the_schedulers_and_has_no_secrets() {
     apply(&one, &secret.replace("pw", "pw.blog")).await.unwrap_err();
     list::<wire::Workload>(two.clone()).await.unwrap();
     list::<wire::User>(three).await.unwrap_err();
+
     let delete = wire::DeleteWorkloadRequest { name: "db".into(), ..Default::default() };
     WorkloadServiceClient::new(two).delete_workload(delete).await.unwrap_err();
 
@@ -381,6 +410,7 @@ async fn audit_log_merges_the_schedulers_and_has_no_secrets() {
             .collect::<Vec<_>>()
             .await
     };
+
     let all = [
         "3 Apply secret/pw",
         "1 Apply PERMISSION_DENIED",
@@ -391,6 +421,7 @@ async fn audit_log_merges_the_schedulers_and_has_no_secrets() {
     assert_eq!(export(lab.admin(1)).await, all);
     lab.kill(2);
     assert_eq!(export(lab.admin(1)).await, [&all[..3], &["AUDIT_LOG_INCOMPLETE"]].concat());
+
     for id in lab.ids() {
         let files = std::fs::read_dir(lab.data_dir(id).join("audit"))
             .unwrap()

@@ -104,10 +104,12 @@ pub fn with_app(
                 .unwrap_or_else(|error| format!("{error:#}"));
             eprintln!("--- {}\n{logs}", fixture.task);
         }
+
         result?;
         if !fixture.migrations.is_empty() {
             fixture.report(app.name)?;
         }
+
         Ok(())
     })
 }
@@ -160,14 +162,17 @@ fn manifest(app: AppSpec<'_>) -> Result<String> {
         "systemd": systemd,
         "resources": { "requests": { "cpu": "50m", "memory": "32Mi" }, "limits": { "memory": memory, "pids": 1000 } },
     });
+
     for (key, words) in [("command", command), ("args", args)] {
         if !words.is_empty() {
             container[key] = json!(words);
         }
     }
+
     if !volume.is_empty() {
         container["volumes"] = json!([{ "name": "data", "mountPath": volume, "size": "1Gi" }]);
     }
+
     let mut spec = json!({
         "replicas": 1,
         "template": { "containers": [container], "restart": { "mode": "never" }, "terminationGracePeriod": "1s" },
@@ -176,6 +181,7 @@ fn manifest(app: AppSpec<'_>) -> Result<String> {
         spec["migration"] =
             json!({ "downtimeBudget": budget, "timeout": "1m", "onTimeout": "force" });
     }
+
     spec["migration"]["allowFileRenumbering"] = json!(!app.identifies_files);
     Ok(json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
         .to_string())
@@ -208,6 +214,7 @@ impl<'c> AppFixture<'c> {
         cluster.apply(&manifest(client)?)?;
         cluster.wait_running(CLIENT_TASK)?;
         cluster.wait_running(task)?;
+
         Ok(AppFixture {
             cluster,
             task: task.to_owned(),
@@ -274,10 +281,12 @@ impl<'c> AppFixture<'c> {
             if number % 2 == 0 {
                 predicted_freezes.push(self.predict_freeze()?);
             }
+
             let moved = self
                 .migrate_once("criu", if number % 2 == 0 { "state" } else { "contents" })
                 .with_context(|| format!("migration {} failed", number + 1));
             std::thread::sleep(PAUSE_BETWEEN_MIGRATIONS);
+
             moved
         });
         let moves: Result<Vec<Migration>> = moves.collect();
@@ -320,12 +329,14 @@ impl<'c> AppFixture<'c> {
             "expected migration {} to abort, but it completed",
             migration.name
         );
+
         let after = self.cluster.task(&self.task)?;
         ensure!(
             after.node == before.node && after.restarts == 0 && after.epoch == before.epoch,
             "aborted migration changed the task: {after:?}"
         );
         println!("{}", migration.failure);
+
         Ok(migration.failure)
     }
 
@@ -342,6 +353,7 @@ impl<'c> AppFixture<'c> {
             self.cluster.migrations()?.into_iter().map(|migration| migration.name).collect();
         let limit = format!("{}s", MIGRATION_TIMEOUT.as_secs());
         self.cluster.ctl(&["drain", &before.node, "--timeout", &limit])?;
+
         let mut new = self.cluster.migrations()?;
         new.retain(|migration| migration.task == self.task && !known.contains(&migration.name));
         let [migration] = &new[..] else {
@@ -387,10 +399,12 @@ impl<'c> AppFixture<'c> {
             migration.phase,
             migration.failure
         );
+
         let after = self.cluster.task(&self.task)?;
         let runs =
             after.node == migration.target && after.restarts == 0 && after.phase == "running";
         ensure!(runs, "task was restarted or is not running on the target: {after:?}");
+
         Ok(migration)
     }
 
@@ -413,6 +427,7 @@ impl<'c> AppFixture<'c> {
                 },
             )?;
         }
+
         Ok(seen)
     }
 
@@ -421,11 +436,13 @@ impl<'c> AppFixture<'c> {
         let mut freezes: Vec<u64> =
             self.migrations.iter().map(|migration| migration.freeze_us / 1000).collect();
         freezes.sort_unstable();
+
         let memory =
             self.migrations.iter().map(|migration| migration.memory_bytes).max().unwrap_or(0);
         let percent = |(migration, predicted): (&Migration, &Option<Duration>)| {
             (u128::from(migration.freeze_us) * 100).checked_div((*predicted)?.as_micros())
         };
+
         let line: Value = json!({
             "program": name,
             "moves": self.migrations.len(),
@@ -441,6 +458,7 @@ impl<'c> AppFixture<'c> {
             "sent_mib": self.migrations.iter().map(|migration| migration.bytes).max().unwrap_or(0) >> 20,
         });
         println!("{line}");
+
         let path = repository().join("target/programs.jsonl");
         let mut file = std::fs::OpenOptions::new().create(true).append(true).open(&path)?;
         writeln!(file, "{line}").with_context(|| path.display().to_string())
@@ -459,12 +477,14 @@ impl BackgroundClient<'_> {
         if ended.is_err() {
             child.kill()?;
         }
+
         let output = child.wait_with_output()?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         ended.with_context(|| format!("{stdout}{stderr}"))?;
         ensure!(output.status.success(), "client failed with {}: {stdout}{stderr}", output.status);
         ensure!(stderr.trim().is_empty(), "client wrote to stderr: {stderr}{stdout}");
+
         Ok(stdout)
     }
 }

@@ -73,16 +73,19 @@ fn run_client(netns: &Path, address: SocketAddr, client: usize, shared: &Shared)
     if let Err(error) = enter_netns(netns) {
         return fail(error);
     }
+
     for number in 0_u64.. {
         if shared.stop.load(Ordering::Relaxed) {
             return;
         }
+
         match echo_once(address, &format!("{client}.{number}")) {
             Ok(()) => {
                 shared.calls.fetch_add(1, Ordering::Relaxed);
             }
             Err(error) => fail(error.context(format!("client {client}, connection {number}"))),
         }
+
         std::thread::sleep(CONNECT_INTERVAL);
     }
 }
@@ -93,9 +96,11 @@ fn echo_once(address: SocketAddr, text: &str) -> Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     writeln!(stream, "{text}").context("failed to send a line")?;
+
     let mut line = String::new();
     let read =
         BufReader::new(&stream).read_line(&mut line).context("failed to receive the echo")?;
     ensure!(read > 0 && line.trim_end() == text, "received {line:?}, expected {text:?}");
+
     Ok(())
 }

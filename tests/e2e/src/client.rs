@@ -95,6 +95,7 @@ impl CounterClient {
                 .spawn(move || count(&job, &stop, &tally))?
         };
         let counting = CounterClient { stop, tally, thread: Some(thread) };
+
         crate::wait::until(
             "the client's first reply",
             CONNECT_TIMEOUT + Duration::from_secs(1),
@@ -104,6 +105,7 @@ impl CounterClient {
                 Ok((tally.requests > 0).then_some(()))
             },
         )?;
+
         Ok(counting)
     }
 
@@ -200,6 +202,7 @@ fn run_requests(
         let at_us = now_us();
         let started = Instant::now();
         stream.write_all(request.as_bytes()).context("failed to send a request")?;
+
         let value = read_integer(&mut replies)?;
         let took = started.elapsed();
         ensure!(
@@ -208,8 +211,10 @@ fn run_requests(
         );
         last = Some(value);
         record(tally, value, at_us, took);
+
         std::thread::sleep(job.interval);
     }
+
     Ok(())
 }
 
@@ -261,6 +266,7 @@ mod tests {
                 stream.write_all(reply.as_bytes()).unwrap();
             }
         });
+
         address
     }
 
@@ -272,6 +278,7 @@ mod tests {
             interval: REQUEST_INTERVAL,
             limit: Duration::from_secs(5),
         };
+
         let tally = Mutex::new(ClientStats::default());
         count(&job, &AtomicBool::new(false), &tally);
         tally.into_inner().unwrap()

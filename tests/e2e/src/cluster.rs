@@ -147,15 +147,18 @@ fn run(
     let mut cluster = Cluster::start(name, size, hardware, lock)?;
     let result =
         body(&mut cluster).and_then(|()| cluster.audit().context("audit after the test failed"));
+
     if let Err(error) = &result {
         // Print the error first, because long output may be truncated.
         eprintln!("{error:#}");
         cluster.print_diagnostics();
     }
+
     let marks = cluster.markers.clone();
     let down = cluster.down();
     result?;
     down?;
+
     before.check_no_leaks(&marks)
 }
 
@@ -209,6 +212,7 @@ impl Cluster {
             colocated: hardware.is_colocated,
         };
         let failpoints = layout.dir.join("failpoints");
+
         let mut cluster = Cluster {
             layout,
             clusterctl: built_binary("clusterctl")?,
@@ -218,25 +222,30 @@ impl Cluster {
             baseline: LinkBaseline::default(),
             _lock: lock,
         };
+
         // Clean up after an earlier run that was killed.
         cluster.down()?;
         std::fs::create_dir_all(failpoints)?;
         if let Some(mib) = hardware.disk_mib {
             disks::mount_all(cluster.data_dirs(), mib)?;
         }
+
         if hardware.is_colocated {
             for node in cluster.node_names() {
                 cluster.attach_disk(&node)?;
             }
         }
+
         let copying: &[&str] = if hardware.hands_over_mounts { &[] } else { &["--copy-files"] };
         cluster
             .up_with(&[hardware.flags, copying].concat())
             .inspect_err(|_| cluster.print_diagnostics())?;
+
         // Disable the load balancer, because most tests control placement themselves.
         cluster.ctl(&["balancer", "--mode", "off"])?;
         cluster.markers = ClusterMarkers::of(&cluster)?;
         cluster.baseline = LinkBaseline::of(&cluster)?;
+
         Ok(cluster)
     }
 
@@ -261,6 +270,7 @@ impl Cluster {
             ]
             .concat(),
         )?;
+
         wait::until_ok("all nodes to be ready", DEFAULT_TIMEOUT, || {
             let ready = self.nodes()?.iter().filter(|node| node.liveness == "ready").count();
             ensure!(ready == usize::from(nodes), "{ready} of {nodes} nodes are ready");
@@ -273,6 +283,7 @@ impl Cluster {
         if !self.dir().exists() {
             return Ok(());
         }
+
         // Unmount the disks before removing the directories that contain them.
         disks::unmount_all(self.data_dirs());
         self.ctl(&["local", "down"])?;
@@ -370,12 +381,14 @@ impl Cluster {
         let line = arguments.join(" ");
         let stdout = String::from_utf8_lossy(&output.stdout);
         let code = output.status.code();
+
         ensure!(
             code == Some(1),
             "clusterctl {line}: expected exit code 1, got {}; stderr: {stderr:?}, stdout: \
              {stdout:?}",
             output.status
         );
+
         Ok(stderr)
     }
 
@@ -388,10 +401,12 @@ impl Cluster {
             .context("failed to start clusterctl")?;
         let mut stdin = child.stdin.take().context("stdin of clusterctl is not piped")?;
         let input = input.to_owned();
+
         // Ignore write errors: clusterctl may exit before it has read all input.
         let writer = std::thread::spawn(move || drop(stdin.write_all(&input)));
         let output = child.wait_with_output().context("failed to wait for clusterctl")?;
         writer.join().map_err(|_| anyhow!("stdin writer thread panicked"))?;
+
         Ok(output)
     }
 
@@ -404,12 +419,14 @@ impl Cluster {
             .env("DRAY_LOCAL_DIR", self.dir())
             .env("DRAY_FAILPOINTS", self.dir().join("failpoints"))
             .env("DRAY_CRIU_LOGS", self.criu_logs());
+
         if let Some(engine) = &self.engine
             && arguments.first() == Some(&"migrate")
             && !arguments.iter().any(|argument| argument.starts_with("--engine"))
         {
             command.args(["--engine", engine]);
         }
+
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
     }
@@ -643,6 +660,7 @@ impl Cluster {
                 .unwrap_or_else(|error| format!("{error:#}\n"));
             eprint!("--- {kind}\n{output}");
         }
+
         for daemon in self.daemon_names() {
             let log = self.log(&daemon).unwrap_or_else(|error| format!("{error:#}"));
             // Skip the raft crate's own messages, which are very verbose.

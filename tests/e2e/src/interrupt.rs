@@ -24,14 +24,17 @@ pub fn teardown_on_signal(cluster: &'static str) -> Result<()> {
             if !matches!(down, Ok(Ok(status)) if status.success()) {
                 eprintln!("clusterctl local down failed: {down:?}");
             }
+
             // Only fault-injection files remain in the directory.
             let _ = std::fs::remove_dir_all(clusters_dir().join(cluster));
             std::process::exit(128 + signal as i32);
         }
     };
+
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(wait)
         .context("failed to start the signal handler thread")?;
+
     Ok(())
 }

@@ -61,6 +61,7 @@ impl LossyLinks {
             links.0.push(relay);
             output.read_exact(&mut [0]).context("the relay has failed to start")?;
         }
+
         Ok(links)
     }
 }
@@ -80,11 +81,13 @@ fn tc(namespace: &str, arguments: &[&str]) -> Result<()> {
         .args(arguments)
         .output()
         .context("failed to run tc")?;
+
     ensure!(
         output.status.success(),
         "tc {arguments:?}: {}",
         String::from_utf8_lossy(&output.stderr).trim()
     );
+
     Ok(())
 }
 

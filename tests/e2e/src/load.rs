@@ -73,6 +73,7 @@ impl Cluster {
         let archive = dir.path().join("image.tar");
         let mut tar = Command::new("tar");
         tar.arg("-cf").arg(&archive).arg("-C").arg(dir.path().join("root")).arg(".");
+
         let status = tar.status().context("failed to run tar")?;
         ensure!(status.success(), "tar failed: {status}");
         self.ctl(&["image", "import", &archive.to_string_lossy(), "--name", image]).map(drop)
@@ -125,6 +126,7 @@ pub fn build_rootfs(name: &str, root: &Path) -> Result<()> {
     for dir in ["bin", "dev", "etc", "proc", "root", "sys", "tmp", "var/tmp"] {
         std::fs::create_dir_all(root.join(dir)).with_context(|| dir.to_owned())?;
     }
+
     let path = built_binary(name)?;
     copy_without_debug_information(&path, &root.join("bin").join(name))?;
     let output = Command::new("ldd")
@@ -133,6 +135,7 @@ pub fn build_rootfs(name: &str, root: &Path) -> Result<()> {
         .output()
         .context("failed to run ldd")?;
     let text = String::from_utf8_lossy(&output.stdout);
+
     // `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x...)`, `/lib64/ld-linux-x86-64.so.2 (0x...)`
     for library in text.split_whitespace().filter(|word| word.starts_with('/')) {
         let copy = root.join(library.trim_start_matches('/'));
@@ -140,6 +143,7 @@ pub fn build_rootfs(name: &str, root: &Path) -> Result<()> {
         std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         std::fs::copy(library, &copy).with_context(|| library.to_owned())?;
     }
+
     Ok(())
 }
 

@@ -98,6 +98,7 @@ pub fn load(
     let migration =
         migration.replacen('{', if takes_locks { "{ allowFileRenumbering: true," } else { "{" }, 1);
     let arguments = serde_json::Value::from(arguments.to_vec());
+
     format!(
         "apiVersion: dray/v1
 kind: Workload

@@ -98,6 +98,7 @@ pub fn pgbench_stats(
         parse_slow_transaction(line)
             .with_context(|| format!("invalid line in pgbench's log: {line:?}"))
     });
+
     Ok(ClientStats {
         requests: processed_count(summary)
             .with_context(|| format!("no transaction count in pgbench's output: {summary}"))?,
@@ -161,6 +162,7 @@ fn parse_totals(line: &str) -> Option<DatabaseTotals> {
     else {
         return None;
     };
+
     Some(DatabaseTotals {
         balances_match: balance == "t",
         transactions: transactions.parse().ok()?,
@@ -188,10 +190,12 @@ pub fn verify_consistency(tally: &ClientStats, totals: DatabaseTotals) -> Result
         tally.last,
         tally.requests
     );
+
     ensure!(
         totals.balances_match && totals.checksum_failures == 0,
         "database is inconsistent: {totals:?}"
     );
+
     Ok(())
 }
 
@@ -212,6 +216,7 @@ latency average = 7.120 ms";
             (processed_count(PGBENCH_OUTPUT), error_lines(PGBENCH_OUTPUT)),
             (Some(4711), vec![])
         );
+
         for complaint in [
             "number of failed transactions: 2 (0.100%)",
             "pgbench: error: client 3 aborted in command 4 (SQL) of script 0; perhaps the backend \
@@ -220,6 +225,7 @@ latency average = 7.120 ms";
         ] {
             assert_eq!(error_lines(&format!("{PGBENCH_OUTPUT}\n{complaint}")), [complaint]);
         }
+
         assert_eq!(processed_count("pgbench: error: connection refused"), None);
     }
 
@@ -245,6 +251,7 @@ latency average = 7.120 ms";
             bytes: 80_000_000,
             checksum_failures: 0,
         };
+
         for (line, read) in [
             ("t|4711|80000000|0", Some(totals)),
             ("f|4711|80000000|0", Some(DatabaseTotals { balances_match: false, ..totals })),

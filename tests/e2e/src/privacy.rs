@@ -20,6 +20,7 @@ impl Cluster {
         let data_dir = self.data_dir(node)?;
         let mut command = Command::new("nsenter");
         command.args([&namespace, "sh", "-euc", LIST_READABLE, "sh"]).arg(data_dir);
+
         let output = command.output().context("failed to run nsenter")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         ensure!(
@@ -27,6 +28,7 @@ impl Cluster {
             "found world-readable files: {}",
             String::from_utf8_lossy(&output.stdout)
         );
+
         Ok(())
     }
 }

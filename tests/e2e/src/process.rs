@@ -195,6 +195,7 @@ fn freezer_has(pid: i32, v1: (&str, &str), v2: (&str, &str)) -> bool {
         std::fs::read_to_string(format!("/sys/fs/cgroup{top}{path}/{file}"))
             .is_ok_and(|text| text.lines().any(|line| line == wanted))
     };
+
     text.lines().filter_map(|line| line.split_once(':')).any(|(_, line)| {
         match line.split_once(':') {
             Some(("freezer", path)) => has("/freezer", path, v1),
@@ -214,9 +215,11 @@ pub fn kill_and_wait(pid: i32) -> Result<()> {
     };
     pidfd_send_signal(&process, Signal::KILL)
         .with_context(|| format!("failed to send SIGKILL to process {pid}"))?;
+
     let limit = Timespec { tv_sec: 10, tv_nsec: 0 };
     let ended = retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&limit)))?;
     ensure!(ended == 1, "process {pid} did not exit within 10 s of SIGKILL");
+
     Ok(())
 }
 

@@ -109,6 +109,7 @@ impl fmt::Display for Report {
             longest_outside,
         } = self;
         let seconds = took.as_secs();
+
         let websockets = load.websockets;
         let Traffic { requests, messages, longest_ms, .. } = web;
         write!(
@@ -139,6 +140,7 @@ impl PostgresClient for Pgbench<'_> {
 pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -> Result<Report> {
     let address = deploy(site, load)?;
     let pgbench = Pgbench(site);
+
     // A busy emulated machine may be too slow for the clocks of the idle ones.
     let ca = wait::until("the ingress's CA", TIMEOUT, || {
         site.clusterctl(&["ingress", "ca"], "").map(Some)
@@ -147,9 +149,11 @@ pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -
     let outside = site.script(CALLED, &[])?;
     let web = site.script(shop::CLIENTS, &[&address, HOST, &ca, &websockets, "4", "0"])?;
     wait::until_ok("pgbench to start", TIMEOUT, || pgbench.shell("test -e /tmp/said").map(drop))?;
+
     let earlier = list::<Migration>(site, "migrations")?.len();
     let started = Instant::now();
     reboot()?;
+
     let took = started.elapsed();
     let web = Traffic::check(&web()?)?;
     let longest_outside = outside()?.parse()?;
@@ -159,10 +163,12 @@ pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -
     let tally = postgres::pgbench_stats(&pgbench, &summary, totals)?;
     postgres::verify_consistency(&tally, totals)?;
     postgres::check_files(&pgbench)?;
+
     let tasks: Vec<Task> = list(site, "tasks")?;
     let restarted: Vec<_> =
         tasks.iter().filter(|task| task.restarts > 0).map(|task| &task.name).collect();
     ensure!(restarted.is_empty(), "restarted: {restarted:?}");
+
     let migrations = list::<Migration>(site, "migrations")?.split_off(earlier);
     Ok(Report {
         load,
@@ -189,6 +195,7 @@ fn deploy(site: &dyn Site, load: Load) -> Result<String> {
     };
     apply(&shop::pool(&format!("{net}.150-{net}.159")))?;
     site.clusterctl(&["ingress", "enable", "--timeout", "15m"], "")?;
+
     let database =
         without_min_ready(&std::fs::read_to_string(repository().join("examples/postgres.yaml"))?);
     apply(&if load.is_emulated {
@@ -196,18 +203,21 @@ fn deploy(site: &dyn Site, load: Load) -> Result<String> {
     } else {
         database
     })?;
+
     let benchmark =
         postgres::pgbench_script(&Pgbench(site), &format!("-R {}", load.transactions_per_second))?;
     let script = format!(
         "until pgbench -h postgres -U postgres -i -q; do sleep 1; done; ({benchmark}); touch \
          /tmp/done; exec sleep 3600"
     );
+
     let workload = |name: &str, floating_ip: &str, image: &str, command: &[&str]| {
         let template = json!({ "terminationGracePeriod": "0s", "containers": [{ "image": image, "command": command }] });
         let spec = json!({ "floatingIP": floating_ip, "update": { "minReady": "0s" }, "template": template });
         json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
             .to_string()
     };
+
     let manifests = [
         shop::manifest("shop", 2, &json!([{ "host": HOST, "port": 8000 }])),
         workload("pgbench", "", "postgres:15", &["sh", "-c", &script]),
@@ -218,10 +228,12 @@ fn deploy(site: &dyn Site, load: Load) -> Result<String> {
             &["/usr/bin/python3", "-c", CALLER, site.client_address()],
         ),
     ];
+
     let relaxed =
         r#""spec":{"migration":{"downtimeBudget":"2s","timeout":"1m","onTimeout":"force"},"#;
     let manifests = manifests.join("\n---\n");
     apply(&if load.is_emulated { manifests.replace(r#""spec":{"#, relaxed) } else { manifests })?;
+
     Ok(format!("{net}.150"))
 }
 

@@ -56,6 +56,7 @@ impl Registry {
                  registry.pem"
             ),
         )?;
+
         sh(dir, &format!("htpasswd -Bbc users {USER} {PASSWORD}"))?;
         let config = json!({
             "http": { "tls": { "certificate": "registry.pem", "key": "registry.key" } },
@@ -70,6 +71,7 @@ impl Registry {
         config["version"] = json!(0.1);
         config["storage"] = json!({ "filesystem": { "rootdirectory": dir.join("storage") } });
         config["http"]["addr"] = json!(address);
+
         let file = dir.join(format!("{port}.yaml"));
         std::fs::write(&file, serde_json::to_string_pretty(&config)?)?;
         let mut command = Command::new("nsenter");
@@ -77,12 +79,14 @@ impl Registry {
             .arg(format!("--net={}", netns.display()))
             .args(["docker-registry", "serve"])
             .arg(file);
+
         let process =
             command.current_dir(dir).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let registry = Registry { address, netns, process };
         registry
             .connect()
             .context("failed to connect to the test registry; is docker-registry installed?")?;
+
         Ok(registry)
     }
 
@@ -105,6 +109,7 @@ impl Registry {
             "rootfs": { "type": "layers", "diff_ids": diff_ids },
             "history": vec![json!({ "created_by": "a test", "created": "2026-01-01T00:00:00Z" }); layers.len()],
         });
+
         let put = |layer: &&Layer| {
             self.put_blob(reference, "application/vnd.oci.image.layer.v1.tar+gzip", &layer.blob)
         };
@@ -119,6 +124,7 @@ impl Registry {
             "application/vnd.oci.image.config.v1+json",
             config.to_string().as_bytes(),
         )?;
+
         self.put_manifest(
             reference,
             &json!({ "schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config, "layers": layers }),
@@ -148,12 +154,14 @@ impl Registry {
                 .lines()
                 .find_map(|line| line.strip_prefix("Location: "))
                 .context("upload response has no Location header")?;
+
             self.send_request(
                 &format!("PUT {location}&digest={digest}"),
                 "application/octet-stream",
                 bytes,
             )?;
         }
+
         Ok(descriptor(format, bytes))
     }
 
@@ -169,6 +177,7 @@ impl Registry {
         stream.write_all(body)?;
         stream.read_to_string(&mut response)?;
         ensure!(response.starts_with("HTTP/1.0 2"), "{request} failed: {response}");
+
         Ok(response)
     }
 

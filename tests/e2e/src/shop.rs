@@ -61,6 +61,7 @@ pub fn manifest(name: &str, replicas: u32, routes: &Value) -> String {
         "env": [{ "name": "NAME", "value": name }],
         "readinessProbe": { "tcp": { "port": 8000 } },
     });
+
     let spec = json!({
         "replicas": replicas, "ingress": routes, "allowFrom": [], "update": { "minReady": "0s" },
         "template": { "containers": [container] },

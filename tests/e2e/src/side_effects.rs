@@ -65,6 +65,7 @@ pub fn check_no_side_effects(cluster: &Cluster, task: &str, target: &str) -> Res
         operation().context(name)?;
         before.check_unchanged(cluster, task).context(name)?;
     }
+
     Ok(())
 }
 
@@ -142,12 +143,14 @@ impl Footprint {
         for root in roots.values() {
             footprint.add_files(root)?;
         }
+
         for (controller, files) in CGROUP_FILES {
             footprint.facts.insert(format!(
                 "{controller}: {:?}",
                 cluster.cgroup_files(task, controller, files)?
             ));
         }
+
         Ok(footprint)
     }
 
@@ -201,6 +204,7 @@ impl Footprint {
 
     fn add_files(&mut self, dir: &Path) -> Result<()> {
         const SYSFS_MAGIC: rustix::fs::FsWord = 0x6265_6572;
+
         if [rustix::fs::PROC_SUPER_MAGIC, SYSFS_MAGIC].contains(&rustix::fs::statfs(dir)?.f_type) {
             return Ok(());
         }
@@ -210,16 +214,19 @@ impl Footprint {
             let file = path.symlink_metadata()?;
             let content =
                 file.is_file().then(|| (file.len(), file.nlink(), file.mtime(), file.mtime_nsec()));
+
             self.facts.insert(format!(
                 "{}: {:o} {} {content:?}",
                 path.display(),
                 file.mode(),
                 file.uid()
             ));
+
             if file.is_dir() {
                 self.add_files(&path)?;
             }
         }
+
         Ok(())
     }
 }

@@ -72,6 +72,7 @@ impl Soak {
                 on_progress,
             )?;
         }
+
         Ok(tally)
     }
 
@@ -90,22 +91,27 @@ impl Soak {
             for node in cluster.node_names().iter() {
                 cluster.configure(node, THICK_VOLUMES)?;
             }
+
             let mut workloads = SoakWorkloads::start(cluster)?;
             started = true;
             while seed < end {
                 let step = SoakStep::from_seed(seed, &workloads.names(), &cluster.node_names());
                 let ended = run_step(cluster, &mut workloads, &step, &self.engine, tally);
                 seed += 1;
+
                 if let Err(error) = ended.with_context(|| step.to_string()) {
                     let dir = self.output_dir.join(format!("seed-{}", step.seed));
                     save_logs(cluster, &dir)?;
                     std::fs::write(dir.join("why.txt"), format!("{error:#}\n"))?;
                     return Err(error);
                 }
+
                 on_progress(tally);
             }
+
             workloads.stop()
         });
+
         match ran {
             Err(error) if started => {
                 tally.failures.push(SoakFailure {
@@ -132,16 +138,19 @@ fn run_step(
     let target = step.target(&source);
     let mut strike = FaultInjection::prepare(cluster, step, &source, &target)?;
     workloads.saturate_volume(cluster, &step.task, true)?;
+
     let flags = ["--engine", engine, "--verify", step.verification()];
     let name = cluster.migrate_with(&step.task, &target, &flags)?;
     let struck = strike.inject(&name)?;
     strike.heal()?;
+
     let migration = wait_for_migrations(cluster, &name)?;
     workloads
         .check_progress(cluster, step.fault)
         .with_context(|| format!("{name} {}: {}", migration.phase, migration.failure))?;
     workloads.saturate_volume(cluster, &step.task, false)?;
     cluster.audit()?;
+
     let differs = |failure: &str| {
         ["would change the task", "content verification failed"]
             .iter()
@@ -152,6 +161,7 @@ fn run_step(
         changing.is_none(),
         "migration verification found a difference between source and target: {changing:?}"
     );
+
     let after = cluster.task(&step.task)?;
     let drained = step.fault.causes_other_migrations();
     let there = if migration.phase == "cleaned" { &target } else { &source };
@@ -162,6 +172,7 @@ fn run_step(
         after.node
     );
     tally.record(step, struck, &migration);
+
     Ok(())
 }
 
@@ -177,6 +188,7 @@ fn wait_for_migrations(cluster: &Cluster, name: &str) -> Result<Migration> {
             .map(Some)
             .context("migration not found")
     };
+
     wait::until(&format!("migration {name} to finish"), MIGRATION_TIMEOUT, all_over)
 }
 
@@ -188,20 +200,24 @@ fn save_logs(cluster: &Cluster, dir: &Path) -> Result<()> {
         dir.join("forwarding.txt"),
         cluster.forwarding_tables().unwrap_or_else(|error| format!("{error:#}")),
     )?;
+
     let bundle = dir.join(BUNDLE);
     // Remove the bundle of an earlier run with this seed, because `debug bundle` doesn't overwrite
     // files.
     if bundle.exists() {
         std::fs::remove_file(&bundle).with_context(|| bundle.display().to_string())?;
     }
+
     let made = cluster.ctl(&["debug", "bundle", "-o", &bundle.to_string_lossy()]);
     if let Err(error) = &made {
         std::fs::write(dir.join("bundle.txt"), format!("{error:#}\n"))?;
     }
+
     for entry in std::fs::read_dir(cluster.dir().join("logs"))?.flatten() {
         if made.is_err() || entry.metadata()?.len() > BUNDLED_LOG_BYTES {
             std::fs::copy(entry.path(), dir.join(entry.file_name()))?;
         }
     }
+
     Ok(())
 }

@@ -39,6 +39,7 @@ pub fn speed(to: &str, how_long: Duration) -> Result<NetworkSpeed> {
         .with_context(|| format!("failed to resolve {to}"))?
         .next()
         .context("name resolved to no address")?;
+
     Ok(NetworkSpeed {
         connects_per_s: connects(to, how_long / 2)?,
         megabytes_per_s: throughput(to, how_long / 2)?,
@@ -56,8 +57,10 @@ fn connects(to: SocketAddr, how_long: Duration) -> Result<f64> {
         stream.write_all(b"dray")?;
         stream.read_exact(&mut answer)?;
         ensure!(&answer == b"dray", "unexpected echo from {to}: {answer:?}");
+
         count += 1;
     }
+
     Ok(f64::from(count) / started.elapsed().as_secs_f64())
 }
 
@@ -72,15 +75,18 @@ fn throughput(to: SocketAddr, how_long: Duration) -> Result<f64> {
         }
         sender.shutdown(Shutdown::Write)
     });
+
     let mut block = vec![0; BLOCK];
     let mut bytes = 0;
     while started.elapsed() < how_long {
         bytes += stream.read(&mut block)?;
     }
+
     let rate = f64::from(u32::try_from(bytes >> 10)?) * 1.024e-3 / started.elapsed().as_secs_f64();
     // Drain the data in flight, which would otherwise block the sender.
     while stream.read(&mut block).is_ok_and(|length| length > 0) {}
     sending.join().map_err(|_| anyhow::anyhow!("sender thread panicked"))??;
+
     Ok(rate)
 }
 
@@ -90,6 +96,7 @@ pub fn benchmark_dns(server: SocketAddr, name: &str, how_long: Duration) -> Resu
     let socket = UdpSocket::bind(("0.0.0.0", 0))?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
     socket.connect(server)?;
+
     let started = Instant::now();
     let mut took = Vec::new();
     let mut answer = [0; 512];
@@ -99,13 +106,16 @@ pub fn benchmark_dns(server: SocketAddr, name: &str, how_long: Duration) -> Resu
         let length = socket
             .recv(&mut answer)
             .with_context(|| format!("no response from DNS server {server} for {name}"))?;
+
         // RFC 1035, 4.1.1: RCODE is the low four bits of the flags, and ANCOUNT follows QDCOUNT.
         ensure!(
             length > 12 && answer[3] & 15 == 0 && answer[7] > 0,
             "DNS server {server} returned no address for {name}"
         );
+
         took.push(asked.elapsed().as_secs_f64() * 1e6);
     }
+
     let per_s = f64::from(u32::try_from(took.len())?) / started.elapsed().as_secs_f64();
     took.sort_by(f64::total_cmp);
     Ok(DnsStats { per_s, p99_us: took[took.len() * 99 / 100] })

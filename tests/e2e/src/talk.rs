@@ -45,6 +45,7 @@ pub fn serve(port: u16) -> Result<()> {
     let listener = TcpListener::bind(("0.0.0.0", port))
         .with_context(|| format!("failed to listen on TCP port {port}"))?;
     listener.set_nonblocking(true)?;
+
     let datagrams = UdpSocket::bind(("0.0.0.0", port))
         .with_context(|| format!("failed to bind UDP port {port}"))?;
     let mut streams: Vec<TcpStream> = Vec::new();
@@ -55,20 +56,24 @@ pub fn serve(port: u16) -> Result<()> {
             .chain(streams.iter().map(AsFd::as_fd));
         let mut wanted: Vec<PollFd<'_>> =
             wanted.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+
         match poll(&mut wanted, PollTimeout::NONE) {
             // EINTR follows a migration, or anything else that paused the process.
             Err(Errno::EINTR) => continue,
             polled => drop(polled?),
         }
+
         let ready: Vec<bool> = wanted.iter().map(|found| found.any() == Some(true)).collect();
         if ready[1] {
             let (length, from) = datagrams.recv_from(&mut buffer)?;
             datagrams.send_to(&buffer[..length], from)?;
         }
+
         let mut ready_streams = ready[2..].iter();
         streams.retain_mut(|stream| {
             ready_streams.next() != Some(&true) || echo(stream, &mut buffer).is_ok()
         });
+
         if ready[0] {
             // Drain the accept queue, since many connections arrive at once.
             streams.extend(std::iter::from_fn(|| Some(listener.accept().ok()?.0)));
@@ -102,6 +107,7 @@ pub fn run_client(to: &str, mode: ConnectionMode, how_long: Duration) -> Result<
         .with_context(|| format!("failed to resolve {to}"))?
         .next()
         .context("name resolved to no address")?;
+
     match mode {
         ConnectionMode::Persistent(connections) => run_persistent(address, connections, how_long),
         ConnectionMode::PerRequest => run_per_request(address, how_long),
@@ -117,10 +123,12 @@ fn run_per_request(to: SocketAddr, how_long: Duration) -> Result<EchoStats> {
         let at = stats.connections;
         let number = stats.rounds.to_be_bytes();
         let mut answer = [0; 8];
+
         let answered = TcpStream::connect_timeout(&to, REPLY_TIMEOUT).and_then(|mut stream| {
             stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
             stream.write_all(&number)?;
             stream.read_exact(&mut answer)?;
+
             if answer == number {
                 Ok(())
             } else {
@@ -131,8 +139,10 @@ fn run_per_request(to: SocketAddr, how_long: Duration) -> Result<EchoStats> {
         stats.connections += 1;
         stats.rounds += 1;
         stats.longest_ms = stats.longest_ms.max(u64::try_from(started.elapsed().as_millis())?);
+
         std::thread::sleep(ROUND_INTERVAL);
     }
+
     Ok(stats)
 }
 
@@ -149,6 +159,7 @@ fn run_persistent(to: SocketAddr, connections: usize, how_long: Duration) -> Res
     let mut stats = EchoStats { connections, peers: peers.collect(), ..EchoStats::default() };
     stats.peers.sort();
     stats.peers.dedup();
+
     let ends = Instant::now() + how_long;
     while Instant::now() < ends && stats.errors.is_empty() {
         let started = Instant::now();
@@ -156,6 +167,7 @@ fn run_persistent(to: SocketAddr, connections: usize, how_long: Duration) -> Res
         for (at, stream) in streams.iter_mut().enumerate() {
             record_error(&mut stats, at, stream.write_all(&number));
         }
+
         for (at, stream) in streams.iter_mut().enumerate() {
             let mut answer = [0; 8];
             let right = stream.read_exact(&mut answer).and_then(|()| {
@@ -163,10 +175,12 @@ fn run_persistent(to: SocketAddr, connections: usize, how_long: Duration) -> Res
             });
             record_error(&mut stats, at, right);
         }
+
         stats.rounds += 1;
         stats.longest_ms = stats.longest_ms.max(u64::try_from(started.elapsed().as_millis())?);
         std::thread::sleep(ROUND_INTERVAL);
     }
+
     Ok(stats)
 }
 
@@ -187,6 +201,7 @@ fn run_udp(to: SocketAddr, how_long: Duration) -> Result<EchoStats> {
         let started = Instant::now();
         let number = stats.rounds.to_be_bytes();
         socket.send_to(&number, to)?;
+
         let mut answer = [0; 8];
         loop {
             match socket.recv_from(&mut answer) {
@@ -200,9 +215,11 @@ fn run_udp(to: SocketAddr, how_long: Duration) -> Result<EchoStats> {
             }
             break;
         }
+
         stats.rounds += 1;
         stats.longest_ms = stats.longest_ms.max(u64::try_from(started.elapsed().as_millis())?);
         std::thread::sleep(ROUND_INTERVAL);
     }
+
     Ok(stats)
 }

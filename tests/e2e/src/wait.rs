@@ -30,6 +30,7 @@ pub fn until<T>(
         if waiting.elapsed() >= timeout {
             bail!("timed out after {} s waiting for {what}: {why_not}", timeout.as_secs_f32());
         }
+
         let backoff = (waiting.elapsed() / 5).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         std::thread::sleep(backoff.max(started.elapsed() * 2));
     }

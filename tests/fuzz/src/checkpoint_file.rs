@@ -36,6 +36,7 @@ pub fn run(input: &[u8]) -> Result<()> {
             )?;
             paths.push(path);
         }
+
         let mut chain = CheckpointChain::open(&paths)?;
         let header = chain.header().clone();
         let mut writer =
@@ -57,6 +58,7 @@ fn file(base: Option<&str>, depth: u32) -> Vec<u8> {
         "subject": {"task": "a-0", "labels": {}, "spec": spec, "revision": 1, "ip": "10.88.0.9"},
         "capabilities": dray_model::node::Capabilities::default(),
     });
+
     let trailer = json!({"atMs": 1, "stats": dray_model::checkpoint::CheckpointStats::default()});
     let runs = [BlockRun { depth: 0, first: 0, count: 1 }, BlockRun { depth, first: 1, count: 1 }];
     let messages =
@@ -65,6 +67,7 @@ fn file(base: Option<&str>, depth: u32) -> Vec<u8> {
         let request = Some(MigrateRequest { message: Some(message) });
         CheckpointEntry { request, blocks: vec![run] }.encode_length_delimited_to_vec()
     });
+
     let sections = [
         (HEADER, header.to_string().into()),
         (BLOCKS, b"\x02\0\0\0\x04\0\0\0\x05\0\0\0pagechunk".into()),
@@ -75,6 +78,7 @@ fn file(base: Option<&str>, depth: u32) -> Vec<u8> {
         ),
         (TRAILER, trailer.to_string().into()),
     ];
+
     parts::join(sections.map(|(kind, content)| [vec![kind], content].concat()))
 }
 
@@ -85,6 +89,7 @@ fn section(part: &[u8]) -> Option<Vec<u8>> {
         RECIPE | INDEX => Some(0),
         _ => None,
     };
+
     let content = match plain_bytes.and_then(|bytes| content.split_at_checked(bytes)) {
         Some((plain, rest)) => [plain, &zstd::bulk::compress(rest, 1).ok()?].concat(),
         None => content.to_vec(),

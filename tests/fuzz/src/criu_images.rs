@@ -25,15 +25,18 @@ pub fn run(input: &[u8]) -> Result<()> {
                 Path::new(str::from_utf8(&part[..at])?).file_name().context("no file name")?;
             fs::write(spec.images.join(name), &part[at + 1..])?;
         }
+
         let _ = has_link_remaps(&spec.images);
         remap_host_ids(&spec.images, FIRST_ID)?;
         let manifest = DumpManifest::read(&spec.images)?;
         validate_images(&spec, &security_context(), &manifest)?;
         clear_parent_death_signals(&spec.images)?;
+
         // CRIU reads the images as they are now, so they must be valid without further changes.
         let added = validate_images(&spec, &security_context(), &manifest)
             .expect("the patched images are valid");
         assert!(added.is_empty(), "the patched images still lack {added:?}");
+
         Ok(())
     })
 }
@@ -44,6 +47,7 @@ fn restore_spec(dir: &Path) -> Result<RestoreSpec> {
     fs::create_dir(&images)?;
     fs::create_dir_all(root.join("run"))?;
     std::os::unix::fs::symlink("/run", root.join("var"))?;
+
     let mount = |path: &str| MountSource { path: path.into(), source: root.join("run") };
     Ok(RestoreSpec {
         shares_files: false,
@@ -87,6 +91,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let manifest = DumpManifest::new([None; 3], [], Vec::new());
     let vdso_mapping = nested(14, &[numbers(&[(1, 4096), (2, 4096 + 288), (7, 8)])]);
     let code_mapping = nested(14, &[numbers(&[(1, 8192), (2, 12288)])]);
+
     let files = [
         image(
             "inventory",
@@ -109,6 +114,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         [b"dray.json ".to_vec(), serde_json::to_vec(&manifest).expect("serialize a manifest")]
             .concat(),
     ];
+
     vec![parts::join(files)]
 }
 
@@ -153,10 +159,12 @@ fn vdso() -> Vec<u8> {
         (15, 2),
         (16, 176),
     ];
+
     let tables = [(22, 5), (23, 224), (24, 6), (25, 240), (28, u64::from_le_bytes(*b"__vdso_a"))];
     for (at, word) in [&header[..], &tables, &[(30, 0x12 << 32), (31, 100)]].concat() {
         words[at] = word;
     }
+
     words.map(u64::to_le_bytes).concat()
 }
 

@@ -36,6 +36,7 @@ fn two_rounds(dir: &Path) -> Result<Vec<Vec<u8>>> {
     fs::hard_link(dir.join("sparse"), dir.join("linked"))?;
     symlink("../canary", dir.join("escape"))?;
     symlink("..", dir.join("parent"))?;
+
     let mut sender = TreeSender::open(dir)?;
     let mut first = Vec::new();
     let mut second = Vec::new();
@@ -43,6 +44,7 @@ fn two_rounds(dir: &Path) -> Result<Vec<Vec<u8>>> {
     fs::remove_file(dir.join("subdir/deleted"))?;
     fs::write(dir.join("sparse"), "shorter")?;
     sender.send(&mut second, TreeState::Frozen, &[])?;
+
     Ok([payloads(&first), payloads(&second)].concat())
 }
 

@@ -41,6 +41,7 @@ mod tests {
         for (number, seed) in seeds.iter().enumerate() {
             run(seed).unwrap_or_else(|error| panic!("seed {number} was rejected: {error:#}"));
         }
+
         let regressions = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions").join(target);
         for file in std::fs::read_dir(regressions).into_iter().flatten() {
             let path = file.unwrap().path();

@@ -25,6 +25,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         json!({ "Discard": { "owner": 1 << 23, "pages": [span(0, 1)] } }),
         json!({ "Frozen": { "0": state() } }),
     ];
+
     let encode = |update| {
         let update: Update = serde_json::from_value(update).expect("a valid update");
         update.encode().expect("a small update")
@@ -68,16 +69,19 @@ fn process(id: u32) -> Value {
         "coredump_filter": 1, "disables_huge_pages": false, "is_dumpable": true,
     });
     let timer = json!({ "clock": 1, "signal": 10, "value": 0, "interval": [1, 0], "expiry": { "At": [1, 0] } });
+
     let settings = json!({
         "program": program, "root": path(), "working_dir": path(), "umask": 0, "limits": vec![[1, 1]; 16],
         "oom_score_adjustment": 0, "is_subreaper": true, "handlers": [[1, [1, 0, 0, 0]]], "pending": [[10, "i"]],
         "timer": { "deadline": [1, 0], "interval": [1, 0] }, "posix_timers": { "1": timer },
     });
+
     let thread = json!({
         "id": id, "name": "t", "credentials": credentials(), "no_new_privileges": true, "personality": 0,
         "scheduling": { "policy": 0, "nice": 0, "io_priority": 1, "timer_slack_ns": 1, "affinity": "a" },
         "pending": [], "signal_stack": [1, 0, 1], "parent_death_signal": 0, "tid_address": 0, "robust_list": [0, 0],
     });
+
     json!({
         "settings": settings,
         "memory": {
@@ -105,11 +109,13 @@ fn files() -> Value {
     let objects = sockets().into_iter().chain(others);
     let open: Vec<_> =
         objects.map(|object| json!({ "flags": 0, "position": 1, "object": object })).collect();
+
     let table = |files: usize| -> Value {
         (0..files)
             .map(|file| ((10 + file).to_string(), json!({ "file": file, "closes_on_exec": true })))
             .collect()
     };
+
     let lock = json!({ "kind": "posix", "access": "read", "start": 1, "last": 2 });
     json!({
         "tables": { "1": table(2), "2": table(open.len()) },
@@ -130,6 +136,7 @@ fn sockets() -> [Value; 7] {
     let unix = |address: Option<&str>, role| json!({ "Unix": { "kind": 1, "address": address, "role": role, "queue": ["u"], "settings": settings, "shutdown": 0 } });
     let link = |peer: u32| json!({ "Connected": { "peer": peer, "maker": actor } });
     let inet = |role| json!({ "Inet": { "local": "127.0.0.1:1", "role": role, "shares_port": true, "settings": settings, "buffers": [1, 1] } });
+
     let address = Some("\x01\0/s\0");
     [
         unix(address, json!({ "Unconnected": { "file": owner(), "listener": [actor, 1] } })),

@@ -12,6 +12,7 @@ pub(crate) fn confined<T>(work: impl FnOnce(&Path) -> T) -> T {
     let canary = parent.path().join("canary");
     fs::create_dir(&dir).expect("create the work directory");
     fs::write(&canary, "intact").expect("create the canary");
+
     let before = (state(parent.path()), state(&canary));
     let result = work(&dir);
     assert_eq!(
@@ -19,6 +20,7 @@ pub(crate) fn confined<T>(work: impl FnOnce(&Path) -> T) -> T {
         (state(parent.path()), state(&canary)),
         "the input escaped from its directory"
     );
+
     result
 }
 

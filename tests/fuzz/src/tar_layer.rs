@@ -34,6 +34,7 @@ fn stack(store: &ImageStore, archives: &[Vec<u8>]) -> Result<()> {
         Some(imported) => imported,
         None => store.import_rootfs(base, reference, &ImageConfig::default(), &options)?,
     };
+
     for layer in &archives[1..] {
         let created = "2026-01-01T00:00:00Z".into();
         let created_by = String::new();
@@ -41,11 +42,13 @@ fn stack(store: &ImageStore, archives: &[Vec<u8>]) -> Result<()> {
         let commit = CommitOptions { reference: top.reference, created, created_by, comment };
         top = store.commit(&top.image, &**layer, &commit)?;
     }
+
     let layers = stack_in_directories(archives, store.root(), &LIMITS)?;
     for path in ["/top/file", "/top/escape", "/top/parent/canary"] {
         let content = ImageFiles::new(&layers).head(Path::new(path), 16);
         assert!(!content.is_ok_and(|content| content == b"intact"), "{path} is outside the image");
     }
+
     Ok(())
 }
 
@@ -64,6 +67,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         (EntryType::Symlink, "top/parent", "../../.."),
         (EntryType::Fifo, "top/fifo", ""),
     ]);
+
     let upper = archive(&[
         (EntryType::Regular, "top/.wh.link", ""),
         (EntryType::Regular, "top/implied/.wh..wh..opq", ""),
@@ -76,6 +80,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ),
         (EntryType::Regular, "top/sparse", &format!("{:\0<512}data", "1\n4096\n4\n")),
     ]);
+
     let saved =
         scratch::confined(|dir| save(dir, &archive(&[(EntryType::Regular, "file", "content")])));
     vec![base.clone(), parts::join([base, upper]), saved.expect("save an image")]
@@ -111,6 +116,7 @@ fn archive(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
         header.set_link_name_literal(target).expect("a short link target");
         builder.append_data(&mut header, path, content.as_bytes()).expect("a relative path");
     }
+
     builder.into_inner().expect("write to memory")
 }
 

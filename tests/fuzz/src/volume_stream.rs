@@ -24,10 +24,12 @@ pub fn run(input: &[u8]) -> Result<()> {
         let image = dir.join("image");
         let replica_dir = dir.join("replica");
         fs::create_dir(&replica_dir)?;
+
         let mut receiver = BlockReceiver::open(&image, VOLUME_BYTES_MAX)?;
         let mut replica =
             [LocalReplica::open(&replica_dir, VOLUME_BYTES_MAX, ReplicaLink::default())?];
         replica[0].start_resync(None, &mut std::io::sink())?;
+
         let mut model = Vec::new();
         for round in records.split_inclusive(|record| record.0[0] == END) {
             let stream = encode(round);
@@ -38,10 +40,12 @@ pub fn run(input: &[u8]) -> Result<()> {
                 "the volume exceeds its limit"
             );
             assert_eq!(applied.is_ok(), received.is_ok(), "{applied:?}, but {received:?}");
+
             let completes_snapshot = received?.completes_snapshot;
             for record in round.iter() {
                 record.apply(&mut model);
             }
+
             assert!(fs::read(&image)? == model, "the target's copy differs");
             if completes_snapshot {
                 LocalReplica::commit(&mut replica).expect("commit a complete snapshot");
@@ -51,6 +55,7 @@ pub fn run(input: &[u8]) -> Result<()> {
                 );
             }
         }
+
         Ok(receiver.finish()?)
     })
 }

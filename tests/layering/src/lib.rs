@@ -31,6 +31,7 @@ pub fn violations(src: &Path) -> Vec<String> {
         {
             continue;
         }
+
         let code = std::fs::read_to_string(&path)
             .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         if !code.starts_with("//!") {
@@ -46,6 +47,7 @@ pub fn violations(src: &Path) -> Vec<String> {
             }
         }
     }
+
     violations.extend(imports.keys().filter_map(|start| cycle(&imports, start)));
     violations
 }
@@ -69,6 +71,7 @@ fn cycle(imports: &Imports, start: &str) -> Option<String> {
             paths.push_back((next, path));
         }
     }
+
     None
 }
 
@@ -232,6 +235,7 @@ mod tests {
                 .into_iter()
                 .map(move |one| format!("{dir}: {one}"))
         };
+
         // The simulation's one event queue names the messages of every participant, and every
         // participant uses the queue.
         let found: Vec<_> =
@@ -254,10 +258,12 @@ mod tests {
             "node",
             &["clock", "source::Source", "source::held"],
         );
+
         check("use super::leader;", "node", &["leader"]);
         check("use super::held::Held;", "source::take", &["source::held::Held"]);
         check("use super::super::{leader, node::Node};", "source::take", &["leader", "node::Node"]);
         check("fn f() { trace!(\"{}\", crate::clock::now()) }", "node", &["clock::now"]);
+
         check("mod inner { use super::*; use super::super::leader; }", "node", &["leader", "node"]);
     }
 
@@ -268,6 +274,7 @@ mod tests {
             "node",
             &[],
         );
+
         check(
             "pub(super) struct A; use std::fmt; mod tests { use crate::leader; }",
             "node::adopt",
@@ -291,6 +298,7 @@ mod tests {
         std::fs::write(src.join("lib.rs"), "mod high;\npub use high::{B, C};").unwrap();
         std::fs::write(src.join("high.rs"), "//! High.\nuse crate::low::A;").unwrap();
         std::fs::write(src.join("low/inner.rs"), "use crate::C;").unwrap();
+
         let found = violations(&src);
         std::fs::remove_dir_all(&src).unwrap();
         assert_eq!(

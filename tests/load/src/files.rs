@@ -43,10 +43,12 @@ impl MappedFile {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
         let file = file.with_context(|| path.display().to_string())?;
         file.set_len((MAPPED_WORDS * 8) as u64)?;
+
         let words = sys::map_shared(&file, MAPPED_WORDS)?;
         fcntl(&file, FcntlArg::F_SETLK(&RANGE_LOCK)).context("failed to lock the mapped file")?;
         let mut mapped = MappedFile { file, words, round: 0 };
         mapped.fill();
+
         Ok(mapped)
     }
 
@@ -76,6 +78,7 @@ impl SelfCheck for MappedFile {
             "contents differ from those written in round {}",
             self.round
         );
+
         ensure!(self.is_locked()?, "file lock was lost");
         self.fill();
         Ok(())
@@ -135,6 +138,7 @@ impl RewrittenFiles {
         for number in 0..FILES {
             rewritten.rewrite(number);
         }
+
         let thread = rewritten.clone();
         std::thread::Builder::new().name("files".into()).spawn(move || {
             for number in (0..FILES).cycle() {
@@ -142,6 +146,7 @@ impl RewrittenFiles {
                 std::thread::sleep(Duration::from_millis(10));
             }
         })?;
+
         Ok(rewritten)
     }
 
@@ -173,6 +178,7 @@ fn rewrite(dir: &Path, number: usize, content: &[u8], round: u64) -> Result<()> 
             _removed => fs::write(&path, content)?,
         },
     }
+
     Ok(())
 }
 
@@ -187,6 +193,7 @@ fn content(number: usize, round: u64, bytes: usize) -> Vec<u8> {
         state ^= state << 17;
         content.extend_from_slice(&state.to_ne_bytes());
     }
+
     content.truncate(bytes);
     content
 }
@@ -207,6 +214,7 @@ impl SelfCheck for RewrittenFiles {
                 path.display()
             );
         }
+
         let names = fs::read_dir(&self.dir)?.count();
         ensure!(names == FILES, "found {names} files, expected {FILES}");
         Ok(())

@@ -70,6 +70,7 @@ fn start(arguments: &Arguments) -> Result<Load> {
     if let Some(dir) = &arguments.files {
         checks.push(Box::new(files::RewrittenFiles::start(dir, arguments.file_kib << 10)?));
     }
+
     if arguments.everything {
         checks.push(Box::new(files::MappedFile::create("/var/tmp/mapped".as_ref())?));
         checks.push(Box::new(files::MappedFile::create("/dev/shm/mapped".as_ref())?));
@@ -78,6 +79,7 @@ fn start(arguments: &Arguments) -> Result<Load> {
         checks.push(Box::new(sockets::EchoStream::start(sockets::echo_on_loopback()?)?));
         sockets::echo_datagrams()?;
     }
+
     let workers = (1..arguments.processes).map(|_| workers::Worker::spawn(arguments));
     let workers = workers.collect::<Result<_>>().context("failed to start a worker process")?;
     Ok(Load::new(memory, checks, workers))

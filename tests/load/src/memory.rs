@@ -51,6 +51,7 @@ pub(crate) fn start(arguments: &Arguments) -> Memory {
         let memory = memory.clone();
         std::thread::spawn(move || memory.0[number].write_forever(rate));
     }
+
     memory
 }
 
@@ -119,12 +120,14 @@ impl Slice {
                 );
             }
         }
+
         let sum: u64 = self.generations.iter().sum();
         ensure!(
             sum == self.writes,
             "page generations add up to {sum}, but {} writes were made",
             self.writes
         );
+
         Ok(())
     }
 }
@@ -138,6 +141,7 @@ fn page(number: usize, generation: u64) -> [u64; WORDS] {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         *word = state;
     }
+
     words[0] = number as u64;
     words[1] = generation;
     words
@@ -168,6 +172,7 @@ impl Churn {
                 std::thread::sleep(CHURN_INTERVAL);
             }
         })?;
+
         Ok(churn)
     }
 }
@@ -180,13 +185,16 @@ impl Blocks {
         self.allocated += 1;
         block.words().fill(self.allocated);
         self.blocks.push_back((self.allocated, block));
+
         if let Some((full_of, block)) = self.blocks.get_mut(BLOCKS / 2) {
             block.discard()?;
             *full_of = 0;
         }
+
         if self.blocks.len() > BLOCKS {
             self.blocks.pop_front();
         }
+
         Ok(())
     }
 }
@@ -201,6 +209,7 @@ impl SelfCheck for Churn {
         if let Some(wrong) = &all.error {
             anyhow::bail!("{wrong}");
         }
+
         for (full_of, block) in &mut all.blocks {
             let differs = block.words().iter().find(|word| *word != full_of);
             ensure!(differs.is_none(), "block filled with {full_of} contains {differs:?}");
@@ -209,6 +218,7 @@ impl SelfCheck for Churn {
                 "guard page after the block filled with {full_of} is readable"
             );
         }
+
         Ok(())
     }
 }

@@ -71,10 +71,12 @@ impl Load {
         for thing in locked(&self.checks).iter_mut() {
             thing.check().with_context(|| thing.name())?;
         }
+
         for worker in locked(&self.workers).iter_mut() {
             let response = worker.request("check")?;
             ensure!(response == "ok", "worker check failed: {response}");
         }
+
         Ok(())
     }
 
@@ -118,6 +120,7 @@ pub(crate) fn listen(load: &Arc<Load>) -> Result<()> {
     unserved.set_nonblocking(true)?;
     *locked(&load.backlog_listener) = Some(unserved);
     echo_lines(any(TCP_ECHO_PORT)?)?;
+
     for stream in any(PORT)?.incoming() {
         let load = load.clone();
         let stream = stream?;
@@ -127,6 +130,7 @@ pub(crate) fn listen(load: &Arc<Load>) -> Result<()> {
             }
         });
     }
+
     Ok(())
 }
 
@@ -147,8 +151,10 @@ fn serve_connection(load: &Load, mut stream: TcpStream) -> Result<()> {
             response + "\n"
         };
         stream.write_all(answer.as_bytes())?;
+
         line.clear();
     }
+
     Ok(())
 }
 

@@ -31,10 +31,12 @@ impl UnixSocketPairs {
         let bound = UnixDatagram::bind(path).context(path)?;
         let sender = UnixDatagram::unbound()?;
         sender.connect(path)?;
+
         let stream = UnixStream::pair()?;
         let datagram = UnixDatagram::pair()?;
         let mut pairs = UnixSocketPairs { stream, datagram, named: (sender, bound), round: 0 };
         pairs.send()?;
+
         Ok(pairs)
     }
 
@@ -79,11 +81,13 @@ impl EchoStream {
             TcpStream::connect(peer).with_context(|| format!("failed to connect to {peer}"))?;
         let progress = Arc::new(Mutex::new(Progress { lines: 0, at: Instant::now(), error: None }));
         let conversation = EchoStream(progress.clone());
+
         std::thread::Builder::new().name("conversation".into()).spawn(move || {
             if let Err(error) = run_echo_client(stream, &progress) {
                 locked(&progress).error = Some(format!("{error:#}"));
             }
         })?;
+
         Ok(conversation)
     }
 }
@@ -100,12 +104,15 @@ fn run_echo_client(mut stream: TcpStream, progress: &Mutex<Progress>) -> Result<
             "connection closed after {number} lines"
         );
         ensure!(line.trim_end() == number.to_string(), "received {line:?}, expected {number}");
+
         let mut progress = locked(progress);
         progress.lines = number + 1;
         progress.at = Instant::now();
         drop(progress);
+
         std::thread::sleep(Duration::from_millis(2));
     }
+
     Ok(())
 }
 
@@ -119,12 +126,14 @@ impl SelfCheck for EchoStream {
         if let Some(error) = &progress.error {
             anyhow::bail!("{error}");
         }
+
         let silence = progress.at.elapsed();
         ensure!(
             silence < ECHO_PROGRESS_TIMEOUT,
             "no progress for {silence:?} after {} lines",
             progress.lines
         );
+
         Ok(())
     }
 }
@@ -165,5 +174,6 @@ pub(crate) fn echo_datagrams() -> Result<()> {
             }
         }
     })?;
+
     Ok(())
 }

@@ -20,6 +20,7 @@ pub(crate) fn map_shared(file: &File, words: usize) -> Result<&'static [AtomicU6
     // SAFETY: the kernel picks an unused address, so no existing memory is affected.
     let start = unsafe { mmap(None, bytes, protection, MapFlags::MAP_SHARED, file, 0) }
         .context("failed to mmap the file")?;
+
     // SAFETY: the mapping is page-aligned, `words` long, initialized (zero or written by this
     // process) and never unmapped. The file is never truncated, and all access is atomic.
     Ok(unsafe { std::slice::from_raw_parts(start.as_ptr().cast(), words) })
@@ -50,6 +51,7 @@ impl Block {
             NonZeroUsize::new(words * size_of::<u64>()).context("mapping size must not be zero")?;
         let all = bytes.checked_add(PAGE_BYTES).context("mapping size overflows")?;
         let protection = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
+
         // SAFETY: the kernel picks an unused address, so no existing memory is affected.
         let start = unsafe { mmap_anonymous(None, all, protection, MapFlags::MAP_PRIVATE) }
             .context("failed to mmap a block")?;
@@ -57,6 +59,7 @@ impl Block {
         // SAFETY: this affects only the last page of the mapping, which is never read or written.
         block.has_guard =
             unsafe { libc::madvise(block.guard(), PAGE_BYTES, MADV_GUARD_INSTALL) } == 0;
+
         Ok(block)
     }
 

@@ -28,6 +28,7 @@ impl Worker {
         ] {
             command.args([name, &value]);
         }
+
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let commands = child.stdin.take().context("worker's stdin is not piped")?;
         let responses =

@@ -222,6 +222,7 @@ impl InvariantChecker {
                     self.fetched += u64::from(container.state == ContainerState::Running);
                     check_memory(id, container, node.id)?;
                 }
+
                 let Some(count) = container.advance(from_ms, to_ms) else { continue };
                 ran.entry(id.task.clone()).or_default().push(format!("node-{}", node.id));
                 let seen = self.seen.insert(container.execution_id, container.counter).unwrap_or(0);
@@ -232,6 +233,7 @@ impl InvariantChecker {
                 }
             }
         }
+
         match ran.into_iter().find(|(_, nodes)| nodes.len() > 1) {
             Some((task, nodes)) => Err(InvariantViolation::RunsTwice { task, nodes }),
             None => Ok(()),
@@ -257,22 +259,26 @@ impl InvariantChecker {
             }
             return Ok(false);
         };
+
         running_tasks_are_adopted(state, nodes, &std::mem::take(&mut self.removed_unseen))?;
         let decided = |m: &Migration| {
             (m.id, TrackedMigration { phase: m.phase, boots: (0, 0), source_had_task: false })
         };
         self.migrations = state.migrations().values().map(decided).collect();
+
         let is_stored = |node: &NodeName, dir| {
             number_of(node)
                 .and_then(|id| nodes.get(&id))
                 .is_some_and(|node| node.volumes.contains_key(dir))
         };
+
         let missing = state
             .volumes()
             .records()
             .values()
             .filter(|one| one.used && !is_stored(&one.node, &one.dir));
         self.missing_volumes.extend(missing.map(|one| one.dir.clone()));
+
         // The log may list a checkpoint that a missing node has deleted since.
         let is_gone = |one: &&Checkpoint| {
             !nodes.values().any(|node| node.checkpoint_files.contains_key(&one.name))
@@ -284,17 +290,20 @@ impl InvariantChecker {
             .filter(is_gone)
             .map(|one| one.name.clone())
             .collect();
+
         self.adopted_migrations = self.migrations.keys().copied().collect();
         // A known limit: an outdated copy is adopted if the task has ended everywhere else.
         let containers = || nodes.values().flat_map(|node| node.kernel.containers.values());
         self.seen.retain(|id, count| {
             containers().any(|one| one.execution_id == *id && one.counter >= *count)
         });
+
         // What no node knows of is lost with the log, and may happen again.
         self.done.clear();
         self.migrated.clear();
         self.replicas.forget();
         (self.lost_generation, self.adoptions) = (None, self.adoptions + 1);
+
         Ok(true)
     }
 
@@ -309,9 +318,11 @@ impl InvariantChecker {
         if let Some(instance) = nodes.values().find_map(Node::needlessly_throttled) {
             return Err(InvariantViolation::LeftThrottled { instance: instance.clone() });
         }
+
         for scheduler in schedulers.values() {
             self.compare(scheduler)?;
         }
+
         let states = schedulers.values().filter_map(Scheduler::state);
         let Some(newest) = states.max_by_key(|state| state.applied()) else { return Ok(()) };
         if newest.applied() > self.applied {
@@ -319,17 +330,21 @@ impl InvariantChecker {
             for migration in newest.migrations().values() {
                 self.track_migration(newest, migration, nodes)?;
             }
+
             self.nothing_is_done_twice(newest)?;
             self.replicas.check(newest, nodes)?;
             groups_are_atomic(newest)?;
             crate::tenants::check(newest)?;
             migration_limits_hold(newest, &self.planning, &self.adopted_migrations)?;
+
             nothing_suspended_runs(newest, nodes, now_ms)?;
         }
+
         if newest.applied() == self.applied {
             every_checkpoint_is_somewhere(newest, nodes, &self.deleted_checkpoints)?;
             self.every_volume_is_there(newest, nodes)?;
         }
+
         if newest.applied() == self.applied { nobody_froze_alone(newest, nodes) } else { Ok(()) }
     }
 
@@ -345,10 +360,12 @@ impl InvariantChecker {
                     instance: InstanceId { task: task.id.clone(), epoch: task.epoch },
                 });
             }
+
             if state.is_done(task) {
                 self.done.insert(work, task.epoch);
             }
         }
+
         Ok(())
     }
 
@@ -362,9 +379,11 @@ impl InvariantChecker {
             if self.missing_volumes.contains(&volume.dir) {
                 continue;
             }
+
             let Some(node) = number_of(&volume.node).and_then(|id| nodes.get(&id)) else {
                 continue;
             };
+
             let lost = |what: String| {
                 Err(InvariantViolation::VolumeLost {
                     volume: volume.id.clone(),
@@ -375,12 +394,14 @@ impl InvariantChecker {
             let Some(written) = node.volumes.get(&volume.dir) else {
                 return lost("does not have it".into());
             };
+
             let identity = (volume.dir.lineage().to_owned(), volume.created_ms);
             let seen = self.written.insert(identity, *written).unwrap_or_default();
             if *written < seen {
                 return lost(format!("has stale contents {written:?}, older than {seen:?}"));
             }
         }
+
         Ok(())
     }
 
@@ -412,10 +433,12 @@ impl InvariantChecker {
         else {
             return Ok(());
         };
+
         let instance = |epoch| InstanceId { task: migration.task.clone(), epoch };
         let at_source = source.kernel.containers.get(&instance(migration.epoch));
         let at_target = target.kernel.containers.get(&instance(migration.epoch.next()));
         let boots = (source.boot, target.boot);
+
         let begun = TrackedMigration {
             phase: MigrationPhase::Requested,
             boots,
@@ -425,14 +448,17 @@ impl InvariantChecker {
         let previous = self
             .migrations
             .insert(migration.id, TrackedMigration { phase: migration.phase, ..known });
+
         if previous.is_none_or(|before| before.phase != migration.phase) {
             let source = migration.source.clone();
             let target = migration.target.clone();
             self.entered.push(PhaseChange { phase: migration.phase, source, target });
         }
+
         if known.phase >= MigrationPhase::Committed {
             return Ok(());
         }
+
         match migration.phase {
             MigrationPhase::Requested
             | MigrationPhase::Reserved
@@ -461,6 +487,7 @@ impl InvariantChecker {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -491,12 +518,14 @@ impl InvariantChecker {
             schedulers.values().filter_map(Scheduler::state).max_by_key(|state| state.applied());
         let task = newest.and_then(|state| state.task(&start.instance.task));
         let is_of_task = |task: &&Task| task.epoch == start.instance.epoch;
+
         if task
             .filter(is_of_task)
             .is_some_and(|task| newest.is_some_and(|state| state.has_exited(task)))
         {
             return Err(InvariantViolation::DoneTwice { instance: instance() });
         }
+
         self.restored += u64::from(start.restored);
         if start.restored || start.had_exited {
             return Ok(());
@@ -504,6 +533,7 @@ impl InvariantChecker {
         if moved {
             return Err(InvariantViolation::RestartedAfterMigration { instance: instance() });
         }
+
         // A restore that is requested during a start stops this instance, and applies to the next.
         if task
             .filter(is_of_task)
@@ -511,6 +541,7 @@ impl InvariantChecker {
         {
             return Err(InvariantViolation::RestoreSkipped { instance: instance() });
         }
+
         Ok(())
     }
 }
@@ -544,6 +575,7 @@ fn running_tasks_are_adopted(
             }
         }
     }
+
     Ok(())
 }
 
@@ -567,6 +599,7 @@ fn groups_are_atomic(state: &State) -> Result<(), InvariantViolation> {
             fates.entry(group).or_default().insert((migration.is_undecided(), aborted));
         }
     }
+
     match fates.into_iter().find(|(_, fates)| fates.len() > 1) {
         Some((group, _)) => Err(InvariantViolation::GroupNotAtomic {
             group,
@@ -603,6 +636,7 @@ fn migration_limits_hold(
                 .insert(name.clone());
         }
     }
+
     let most = |site: &BTreeSet<&NodeName>| match site.len() {
         1 => planning.migrations_per_node,
         _ => planning.migrations_per_link.unwrap_or(u32::MAX),
@@ -634,6 +668,7 @@ fn nothing_suspended_runs(
             });
         }
     }
+
     Ok(())
 }
 
@@ -651,12 +686,14 @@ fn every_checkpoint_is_somewhere(
             };
             !nodes.values().any(has) && !exempt.contains(&one.name)
         };
+
         if let Some(lost) = chain(state, checkpoint).find(is_lost) {
             let checkpoint = checkpoint.name.clone();
             let lost = lost.name.clone();
             return Err(InvariantViolation::CheckpointLost { checkpoint, lost });
         }
     }
+
     Ok(())
 }
 
@@ -677,6 +714,7 @@ fn nobody_froze_alone(
             return Err(InvariantViolation::GroupNotAtomic { group, what });
         }
     }
+
     Ok(())
 }
 
@@ -700,6 +738,7 @@ fn check_commit(
         what: what.into(),
     };
     let target = at_target.ok_or_else(|| bad("the target node does not have the task"))?;
+
     if let Some(source) = at_source {
         if source.state == ContainerState::Running {
             return Err(bad("the task is still running on the source node"));
@@ -707,12 +746,14 @@ fn check_commit(
         if (source.execution_id, source.counter) != (target.execution_id, target.counter) {
             return Err(bad("the task's state differs between source and target"));
         }
+
         let differs =
             |page: &usize| !target.lacks(*page) && source.memory[*page] != target.memory[*page];
         if (0..PAGES).any(|page| differs(&page)) {
             return Err(bad("some memory pages differ between source and target"));
         }
     }
+
     Ok(())
 }
 
@@ -726,14 +767,17 @@ pub fn unconverged(
     if states.len() < 3 || states.iter().any(|state| state.applied() != first.applied()) {
         return Some("a scheduler is down or lags behind the others".into());
     }
+
     if first.members().voters().count() < 3
         || schedulers.values().any(|scheduler| scheduler.is_retiring)
     {
         return Some("a scheduler is still being replaced".into());
     }
+
     if states.iter().any(|state| state != first) {
         return Some("the schedulers' states differ".into());
     }
+
     unconverged_state(first)
         .or_else(|| unconverged_nodes(first, nodes))
         .or_else(|| unconverged_files(first, nodes))
@@ -743,6 +787,7 @@ fn unconverged_state(state: &State) -> Option<String> {
     if state.cluster_version() < ClusterVersion::TEST_NEXT {
         return Some(format!("the cluster version is still {}", state.cluster_version()));
     }
+
     let lost = state.nodes().values().find(|node| node.liveness == Liveness::Lost);
     let open = state.migrations().values().find(|m| !m.phase.is_final());
     let wanted =
@@ -750,6 +795,7 @@ fn unconverged_state(state: &State) -> Option<String> {
     let short = state.workloads().values().map(AsRef::as_ref).find(wanted);
     let idle = |task: &&Task| task.observed.phase != TaskPhase::Running && task.suspended.is_none();
     let idle = state.tasks().values().map(AsRef::as_ref).find(idle);
+
     let is_updated = |w: &&dray_model::Workload| {
         w.rollout.is_some()
             || state
@@ -757,10 +803,12 @@ fn unconverged_state(state: &State) -> Option<String> {
                 .any(|task| task.revision != w.revision && task.suspended.is_none())
     };
     let updated = state.workloads().values().map(AsRef::as_ref).find(is_updated);
+
     let stopping = state
         .checkpoints()
         .values()
         .find(|one| one.phase == CheckpointPhase::Taking && !one.leave_running);
+
     None.or_else(|| {
         stopping.map(|one| format!("checkpoint {} is about to stop its task", one.name))
     })
@@ -791,6 +839,7 @@ fn unconverged_files(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<Strin
             ));
         }
     }
+
     let unknown = |name: &&CheckpointName| state.checkpoint(name).is_none();
     let mut kept = nodes.values().flat_map(|node| node.checkpoint_files.keys());
     kept.find(unknown).map(|name| format!("orphaned file of checkpoint {name} was not removed"))
@@ -804,6 +853,7 @@ fn unconverged_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<Strin
         let node = task.node.as_ref().and_then(number_of)?;
         wanted.insert((node, InstanceId { task: task.id.clone(), epoch: task.epoch }));
     }
+
     let there = |node: &Node| {
         let containers = node.kernel.containers.iter();
         containers.map(|(id, c)| (node.id, id.clone(), c.state)).collect::<Vec<_>>()
@@ -813,11 +863,13 @@ fn unconverged_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<Strin
     if let Some((id, _)) = slow.into_iter().find(|(_, container)| container.quota_permille < 1000) {
         return Some(format!("{id} is still CPU-throttled"));
     }
+
     let running = there.iter().filter(|(_, _, run)| *run == ContainerState::Running);
     let running: BTreeSet<_> = running.map(|(node, id, _)| (*node, id.clone())).collect();
     if let Some((node, id)) = wanted.difference(&running).next() {
         return Some(format!("{id} is not running on node-{node}"));
     }
+
     let left = there.iter().find(|(node, id, _)| !wanted.contains(&(*node, id.clone())));
     left.map(|(node, id, run)| {
         format!("orphaned container {id} remains on node-{node} in state {run:?}")

@@ -29,6 +29,7 @@ pub fn run(world: &mut World, mut backups: Vec<Vec<u8>>) -> Result<(), Invariant
         backups.extend(back_up(world));
         run_for(world, 1..12_000)?;
     }
+
     let machine = world.fabric.rng.range(1..4);
     let loses_quorum = |replica: &RaftReplica| replica.state().members().voters().count() == 3;
     let can_recover = world.schedulers[&machine].durable_replica().is_some_and(loses_quorum)
@@ -37,9 +38,11 @@ pub fn run(world: &mut World, mut backups: Vec<Vec<u8>>) -> Result<(), Invariant
     world.has_lost_log = true;
     world.check.lost_generation = Some(1);
     world.fabric.note(|| "schedulers are lost for good".into());
+
     for scheduler in world.schedulers.values_mut().filter(|one| one.id != machine || !can_recover) {
         scheduler.reinstall(&mut world.fabric);
     }
+
     repeat(world, "the cluster was not taken over", |world| {
         take_over(world, machine, backup.as_deref())
     })?;
@@ -47,6 +50,7 @@ pub fn run(world: &mut World, mut backups: Vec<Vec<u8>>) -> Result<(), Invariant
     run_for(world, 1..15_000)?;
     world.stop_faults();
     repeat(world, "missing data was not deleted", |world| Ok(delete_missing_data(world)))?;
+
     world.converge()
 }
 
@@ -76,6 +80,7 @@ fn repeat(
             _ => {}
         }
     }
+
     Ok(())
 }
 
@@ -88,12 +93,14 @@ fn take_over(
     if replicas.any(|one| one.state().identity().is_on_hold()) {
         return Ok(true);
     }
+
     let Some(scheduler) = world.schedulers.get_mut(&machine) else { return Ok(false) };
     if let Some(replica) = scheduler.durable_replica().filter(|replica| replica.leader().is_none())
     {
         let backup = backup.filter(|_| !has_data(replica));
         scheduler.take_over(backup, &mut world.fabric)?;
     }
+
     Ok(false)
 }
 
@@ -118,12 +125,14 @@ fn delete_missing_data(world: &mut World) -> bool {
         .records()
         .values()
         .filter(|one| world.check.missing_volumes.contains(&one.dir));
+
     let volumes = volumes.flat_map(|Volume { id, .. }| {
         [
             Op::DeleteWorkload { name: id.task.workload.clone(), volumes: true },
             Op::DeleteVolume { id: id.clone() },
         ]
     });
+
     let checkpoints = state
         .checkpoints()
         .values()
@@ -134,6 +143,7 @@ fn delete_missing_data(world: &mut World) -> bool {
     for op in ops.iter() {
         request(world, op);
     }
+
     ops.is_empty()
 }
 

@@ -228,6 +228,7 @@ impl Fabric {
                 sent = true;
             }
         }
+
         sent
     }
 
@@ -240,6 +241,7 @@ impl Fabric {
         let delay = self.rng.delay(1..6, 6..400);
         let stream = self.streams.entry((session, upward(&packet))).or_default();
         stream.broken |= breaks;
+
         if !stream.broken {
             stream.last_ms = stream.last_ms.max(now_ms + delay);
             let wait = stream.last_ms - now_ms;

@@ -237,12 +237,14 @@ impl fmt::Display for InjectionCounts {
         for strike in FaultAction::ALL.iter() {
             write!(f, "{:>15}", strike.name())?;
         }
+
         for point in Failpoint::ALL {
             write!(f, "\n{:<24}", point.name())?;
             for strike in FaultAction::ALL.iter() {
                 write!(f, "{:>15}", self.of(point, *strike))?;
             }
         }
+
         Ok(())
     }
 }

@@ -113,6 +113,7 @@ impl PhaseFault {
             Aborted, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested, Reserved,
             Restored, Resumed,
         };
+
         let phases = [
             Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed,
             Resumed, Filled, Aborted,
@@ -120,6 +121,7 @@ impl PhaseFault {
         use FaultComponent::{
             Container, Leader, Link, SourceAgent, SourceMachine, TargetAgent, TargetMachine,
         };
+
         let components = [
             SourceAgent,
             TargetAgent,
@@ -130,6 +132,7 @@ impl PhaseFault {
             Leader,
             Leader,
         ];
+
         Some(PhaseFault { phase: rng.pick(&phases)?, component: rng.pick(&components)? })
     }
 
@@ -140,6 +143,7 @@ impl PhaseFault {
         if entered.phase != self.phase {
             return None;
         }
+
         Some(match self.component {
             FaultComponent::SourceAgent => Fault::KillAgent(source),
             FaultComponent::TargetAgent => Fault::KillAgent(target),
@@ -161,6 +165,7 @@ pub fn trigger_phase_faults(world: &mut World, entered: &[PhaseChange]) {
         faults.extend(fault);
         fault.is_none()
     });
+
     // Delay the fault slightly, so that the new phase's work has started.
     for fault in faults {
         let wait_ms = world.fabric.rng.range(0..60);
@@ -193,6 +198,7 @@ pub fn apply_injection(world: &mut World, sprung: FiredInjection) {
             return world.fabric.injector.counts.count(injection);
         }
     };
+
     match fault {
         Some(fault) => {
             world.fabric.injector.counts.count(injection);
@@ -211,6 +217,7 @@ fn draw(world: &mut World) -> Fault {
     let host = if rng.chance(500) { Host::Node(node) } else { Host::Scheduler(scheduler) };
     let other =
         if rng.chance(500) { Host::Node(nodes + 1 - node) } else { Host::Scheduler(4 - scheduler) };
+
     match rng.range(0..100) {
         0..=24 => Fault::Heal,
         25..=29 => Fault::RetireScheduler(scheduler),
@@ -380,11 +387,13 @@ fn depose(world: &mut World, node: u64, ms: u64) {
         scheduler.replica.as_ref().is_some_and(RaftReplica::is_active_leader)
     };
     let Some(leader) = world.schedulers.values_mut().find(leads) else { return };
+
     let others = (1..4).filter(|other| *other != leader.id);
     for other in others {
         cut(&mut world.fabric, Host::Scheduler(leader.id), Host::Scheduler(other));
         cut(&mut world.fabric, Host::Node(node), Host::Scheduler(other));
     }
+
     leader.pause(ms, &mut world.fabric);
 }
 

@@ -83,6 +83,7 @@ impl Container {
         } else {
             (1 + self.execution_id % 4, 8)
         };
+
         for now in self.counter + 1..=count {
             let page = if now % 64 == 0 { now / 64 % PAGES as u64 } else { now / every % hot };
             let page = usize::try_from(page).unwrap_or(0);
@@ -137,6 +138,7 @@ impl Container {
         if self.state != ContainerState::Running || ran == 0 {
             return None;
         }
+
         self.run_to(before + ran * self.quota_permille / 1000);
         Some(before)
     }

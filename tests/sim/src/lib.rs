@@ -75,6 +75,7 @@ pub fn sweep(seeds: Range<u64>, trace: bool, on_failure: impl Fn(&SeedFailure) +
             if seed >= seeds.end {
                 return swept;
             }
+
             match run(seed, trace) {
                 Ok(stats) => swept.total = swept.total.plus(stats),
                 Err(failure) => {
@@ -84,6 +85,7 @@ pub fn sweep(seeds: Range<u64>, trace: bool, on_failure: impl Fn(&SeedFailure) +
             }
         }
     };
+
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..cpus).map(|_| scope.spawn(work)).collect();

@@ -83,6 +83,7 @@ impl ClusterModel {
             },
         };
         self.must(Op::RegisterNode { name: node_name(index), info: Box::new(about) });
+
         if index == 0 {
             self.must(Op::ImportImage(ImportedImage {
                 node: node_name(0),
@@ -106,6 +107,7 @@ impl ClusterModel {
         let name: WorkloadName = format!("w{index:05}").parse().expect("a valid name");
         template["containers"] =
             json!([{"name": "main", "image": "app:1", "resources": {"requests": requests}}]);
+
         let spec = serde_json::from_value(
             json!({"kind": "service", "replicas": replicas, "template": template}),
         );
@@ -138,6 +140,7 @@ impl ClusterModel {
             if steps.is_empty() {
                 return;
             }
+
             for op in steps.into_iter().map(|step| step.op) {
                 self.must(op.clone());
                 if let Op::Place { task, .. } | Op::StopTask { task } = op {
@@ -152,6 +155,7 @@ impl ClusterModel {
         let phase =
             if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
         let report = TaskReport::new(id.clone(), task.epoch, phase, self.now_ms);
+
         self.report(
             &task.node.clone().expect("the task is placed on a node"),
             vec![report],
@@ -193,6 +197,7 @@ impl ClusterModel {
                 .collect();
             let wanted: f32 = all.iter().map(|(_, (cores, _))| cores).sum();
             let overload = (wanted * 1000.0 / node.info.capacity.cpu_millis as f32).max(1.0);
+
             let usage = |(cores, bytes): TaskDemand| TaskUsage {
                 cpu_millis: millis(cores / overload),
                 cpu_pressure_permille: Some(if overload > 1.0 { 500 } else { 0 }),
@@ -200,20 +205,24 @@ impl ClusterModel {
                 unreclaimable_bytes: bytes,
                 ..TaskUsage::default()
             };
+
             // A task's first sample covers the whole period.
             let histories = UsageHistories {
                 tasks: all.iter().map(|(id, _)| (id.clone(), first.clone())).collect(),
                 other: None,
             };
             let tasks = all.into_iter().map(|(id, wants)| (id, usage(wants))).collect();
+
             self.metrics.record(
                 &self.state,
                 node,
                 (NodeUsage { tasks, ..NodeUsage::default() }, histories),
                 self.now_ms,
             );
+
             wanted
         };
+
         self.state.nodes().values().map(measure).collect()
     }
 
@@ -235,9 +244,11 @@ impl ClusterModel {
                 done.extend(ids.iter().filter_map(|id| self.state.migration(*id).cloned()));
             }
         }
+
         for migration in done.iter() {
             self.complete(migration);
         }
+
         done
     }
 
@@ -250,12 +261,14 @@ impl ClusterModel {
             limits: [source, target].map(|node| (node.clone(), u32::MAX)).into(),
             link_limit: None,
         });
+
         let report = |side, milestone| {
             vec![MigrationReport { migration: id, side, milestone, stats: Default::default() }]
         };
         for milestone in [Milestone::Prepared, Milestone::Restored, Milestone::Resumed] {
             self.report(target, Vec::new(), report(Side::Target, milestone));
         }
+
         self.report(source, Vec::new(), report(Side::Source, Milestone::Cleaned));
         assert!(self.state.migration(id).is_none_or(|over| over.phase == MigrationPhase::Cleaned));
     }
@@ -296,12 +309,14 @@ impl DayTrace {
         for _ in 0..self.nodes {
             model.add_node(self.cores * 1000, 1 << 50, CountedResources::new());
         }
+
         model.must(Op::ConfigureBalancer { mode: Some(mode), eagerness: None, quiet_hours: None });
         for (index, node) in self.start.iter().enumerate() {
             let name =
                 model.add_workload(index, 1, &json!({}), json!({})).expect("a valid workload");
             model.place(&name, 0, *node).expect("a task without requests fits");
         }
+
         let steps = self.demand.first().map_or(0, Vec::len);
         for step in 0..steps {
             let wanted =
@@ -313,12 +328,14 @@ impl DayTrace {
                 .filter(|node| !model.state.usage(node).tasks.is_empty())
                 .count();
             replay.steps.extend((step > 0).then_some((wanted, in_use)));
+
             if step + 1 < steps {
                 replay
                     .migrations
                     .extend(model.balance().into_iter().map(|migration| (step, migration)));
             }
         }
+
         replay
     }
 }
@@ -366,6 +383,7 @@ impl NumpyRng {
                     .unwrap_or(at),
             );
         }
+
         all
     }
 }

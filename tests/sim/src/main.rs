@@ -38,6 +38,7 @@ fn parse(arguments: &[String]) -> Option<(u64, u64, bool)> {
             _ => return None,
         }
     }
+
     Some((first, seeds.unwrap_or(1), trace))
 }
 
@@ -48,14 +49,17 @@ fn run_all(first: u64, seeds: u64, trace: bool) -> ExitCode {
     let took = started.elapsed();
     let each = took.as_secs_f64() * 1000.0 / seeds.max(1) as f64;
     println!("{}", total.injections);
+
     println!(
         "{seeds} seeds, {} failed, {:.1} s, {each:.1} ms each: {total:?}",
         failures.len(),
         took.as_secs_f64()
     );
+
     let missing = if seeds < FULL_COVERAGE_SEEDS { Vec::new() } else { total.injections.missing() };
     for Injection { point, action } in &missing {
         println!("not covered: failpoint {} was never injected with {action:?}", point.name());
     }
+
     if failures.is_empty() && missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

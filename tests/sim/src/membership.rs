@@ -21,6 +21,7 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
     let others = world.schedulers.values().filter(|other| other.id != machine);
     let is_removed =
         others.filter_map(durable_state).any(|state| state.members().removed().contains(&id));
+
     if is_removed {
         // The removed scheduler runs on for a while.
         if world.fabric.rng.chance(100) {
@@ -29,6 +30,7 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
         }
         return Ok(());
     }
+
     let leads = |one: &&Scheduler| one.durable_replica().is_some_and(RaftReplica::is_active_leader);
     let Some(leader) = world
         .schedulers
@@ -38,6 +40,7 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
     else {
         return Ok(());
     };
+
     let member = durable_state(leader).and_then(|state| state.members().current().get(&id));
     let voters = durable_state(leader).map_or(0, |state| state.members().voters().count());
     let change = match (member, own.empty_nonce()) {
@@ -59,11 +62,13 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
         }
         (Some(_) | None, _) => return Ok(()),
     };
+
     let leader = leader.id;
     world
         .schedulers
         .entry(leader)
         .and_modify(|leader| leader.change_membership(change, &mut world.fabric));
+
     Ok(())
 }
 

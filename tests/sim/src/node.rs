@@ -281,15 +281,18 @@ impl Node {
         fabric.note(|| format!("node-{} agent starts", self.id));
         self.up = true;
         self.kernel.containers.values_mut().for_each(Container::unthrottle);
+
         if self.lease.renewed_ms.is_none() || self.assignment != self.persisted_assignment {
             self.lease =
                 NodeLease { heard_ms: self.clock.local(fabric.now_ms), ..NodeLease::default() };
         }
+
         self.assignment = self.persisted_assignment.clone();
         self.agent = Agent { observed: self.adopt(fabric.now_ms), ..Agent::default() };
         self.fetch_all(fabric);
         self.after(1, NodeTimer::Session, fabric);
         self.after(200, NodeTimer::Lease, fabric);
+
         self.after(300, NodeTimer::SyncFiles, fabric);
     }
 
@@ -461,11 +464,13 @@ impl Node {
                 mark_started(&mut self.agent.observed, &id, &action, fabric.now_ms);
                 self.start_action(&id, action, fabric);
             }
+
             if let Some(at_ms) = todo.wake_at_ms {
                 let wait = at_ms.saturating_sub(fabric.now_ms).max(1);
                 self.after(wait, NodeTimer::Wake, fabric);
             }
         }
+
         self.discard_volumes(fabric);
         self.report(StatusReports::new(&self.assignment, &self.agent.observed), fabric);
     }
@@ -479,6 +484,7 @@ impl Node {
                 .get(id)
                 .is_some_and(|have| have.stage == InstanceStage::Running)
         };
+
         let mut slow =
             self.kernel.containers.iter().filter(|(_, container)| container.quota_permille < 1000);
         slow.find(|(id, _)| self.up && runs(id)).map(|(id, _)| id)
@@ -503,8 +509,10 @@ impl Node {
                 !matches!(container.state, ContainerState::Waiting | ContainerState::Held);
             instance.filling = container.missing != 0 && container.state != ContainerState::Exited;
             instance.migration = side.and_then(|side| self.part(id, side, failure));
+
             (id.clone(), instance)
         });
+
         ObservedState { instances: instances.collect() }
     }
 
@@ -515,6 +523,7 @@ impl Node {
             .migrations
             .values()
             .filter(|m| m.side == side && m.task.task == id.task);
+
         mine.next().map(|m| LocalMigration {
             migration: m.migration,
             failure: failure.map(Into::into),
@@ -526,11 +535,13 @@ impl Node {
     pub(crate) fn about(&self) -> NodeInfo {
         let network = u32::from(Ipv4Addr::new(10, 77, 0, 0));
         let underlay_ip = Ipv4Addr::from(network + u32::try_from(self.id).unwrap_or_default());
+
         // One node in four has no dirty page tracking, and falls back to stop-and-copy.
         let dirty_tracking = (!self.id.is_multiple_of(4))
             .then_some(DirtyTracking::WriteProtect)
             .into_iter()
             .collect();
+
         // One in three isn't on the network of the floating IPs.
         let lan = if self.id % 3 == 2 { None } else { "10.78.0.1/16".parse().ok() };
         NodeInfo {

@@ -86,6 +86,7 @@ fn start_maintenance(world: &mut World) -> Op {
         allow_outage: true,
         allow_stop: world.fabric.rng.chance(500),
     };
+
     let nodes =
         world.latest().map(|state| maintenance::order(state, state.nodes().values().take(4)));
     Op::Maintain(MaintenanceChange::Start { spec, nodes: nodes.unwrap_or_default() })
@@ -151,6 +152,7 @@ fn settle(world: &mut World) -> Result<(), InvariantViolation> {
             }
         }
     }
+
     Ok(())
 }
 

@@ -90,6 +90,7 @@ impl OperatorErrors {
                     ContainerState::Running | ContainerState::Frozen | ContainerState::Held
                 )
             };
+
             let mut containers = nodes.values().flat_map(|node| node.kernel.containers.values());
             if !containers
                 .any(|container| container.execution_id == *life && is_alive(container.state))
@@ -100,6 +101,7 @@ impl OperatorErrors {
                 });
             }
         }
+
         Ok(())
     }
 }
@@ -127,9 +129,11 @@ pub fn run(world: &mut World) -> Result<(), InvariantViolation> {
             .map(|(id, container)| (node.id, id.clone(), container.execution_id))
     });
     world.operator_errors.containers = Some(containers.collect());
+
     for scheduler in world.schedulers.values_mut() {
         scheduler.is_tampered_with = true;
     }
+
     for _ in 0..world.fabric.rng.range(1..5) {
         world.operator_errors.back_up_disks(&world.schedulers);
         keep_newest(world);
@@ -138,11 +142,13 @@ pub fn run(world: &mut World) -> Result<(), InvariantViolation> {
         bootstrap(world)?;
         run_for(world, 1..12_000)?;
     }
+
     keep_newest(world);
     world.fabric.note(|| "operator restores the newest data".into());
     for scheduler in world.schedulers.values_mut() {
         scheduler.replace_disk(world.operator_errors.newest.clone(), 1_000, &mut world.fabric);
     }
+
     Ok(())
 }
 
@@ -160,6 +166,7 @@ fn keep_newest(world: &mut World) {
             nodes.values().all(|node| identity.check_contains(node.seen().as_ref()).is_ok());
         has_all && identity.hold().is_none()
     };
+
     for scheduler in schedulers.values() {
         let Some(replica) = &scheduler.replica else { continue };
         let identity = replica.state().identity();
@@ -185,6 +192,7 @@ fn inject_error(world: &mut World) {
         OperatorError::Stop,
     ];
     let accident = fabric.rng.pick(&kinds).unwrap_or(OperatorError::Wipe);
+
     let affected = if fabric.rng.chance(300) { 0b111 } else { fabric.rng.range(1..8) };
     for scheduler in
         schedulers.values_mut().filter(|scheduler| affected >> (scheduler.id - 1) & 1 == 1)

@@ -51,11 +51,13 @@ impl ReplicaCheck {
             let first = group.first().clone();
             let broken = |rule| InvariantViolation::Replica { task: first.id.task.clone(), rule };
             is_one_snapshot_on_one_node(&group, nodes).map_err(broken)?;
+
             let complete = group.complete_replica().cloned();
             let is_replicated = group.policy().is_some();
             let written =
                 complete.as_ref().and_then(|replica| read(nodes, &replica.node, &replica.dir));
             let now = SeenGroup { first: first.clone(), complete, written, is_replicated };
+
             // A user may have deleted the volume that was the first.
             if let Some(before) =
                 self.before.get(&first.id.task).filter(|before| before.first.id == first.id)
@@ -72,8 +74,10 @@ impl ReplicaCheck {
                     *(if is_failover { &mut self.failovers } else { &mut self.promotions }) += 1;
                 }
             }
+
             seen.insert(first.id.task, now);
         }
+
         self.before = seen;
         Ok(())
     }
@@ -96,6 +100,7 @@ fn is_one_snapshot_on_one_node(
         has_none || group.replica_node().is_some(),
         "all volumes of a task must be replicated to the same node",
     )?;
+
     let Some(complete) = group.complete_replica() else { return Ok(()) };
     let part = |volume: &Volume| {
         read(nodes, &complete.node, &volume.replicas().find(|one| one.node == complete.node)?.dir)
@@ -106,6 +111,7 @@ fn is_one_snapshot_on_one_node(
         parts.iter().all(|part| *part == parts[0]),
         "all volumes of a replica must come from the same snapshot",
     )?;
+
     let primary = read(nodes, &group.first().node, &group.first().dir);
     require(
         !complete.in_sync || parts[0] == primary,
@@ -137,9 +143,11 @@ fn complete_replica_stays(
     let Some(old) = before.complete.as_ref().filter(|old| state.node(&old.node).is_some()) else {
         return Ok(());
     };
+
     let is_kept =
         |volume: &Volume| volume.dir == old.dir || volume.replicas().any(|one| one.dir == old.dir);
     let has_newer = now.written.is_some() && now.written >= before.written;
+
     // A single batch of log entries can drop an unwanted replica and re-enable replication.
     let is_turned_off = !before.is_replicated || !now.is_replicated;
     let is_unwanted = is_turned_off || before.first.dir.lineage() != now.first.dir.lineage();

@@ -215,6 +215,7 @@ impl Scheduler {
         if self.disk.is_quarantined {
             return Ok(());
         }
+
         fabric.note(|| format!("scheduler-{} starts", self.id));
         let config = RaftConfig {
             id: self.member_id,
@@ -228,11 +229,13 @@ impl Scheduler {
             seed: seed.wrapping_mul(31) + self.id,
             max_version: self.supported_version,
         };
+
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         self.replica = Some(RaftReplica::new(config, self.disk.recovered(), &logger)?);
         self.observe_leader(fabric);
         self.after(TICK_MS, SchedulerTimer::Tick, fabric);
         self.after(TICK_MS / 2, SchedulerTimer::LeaderLoop, fabric);
+
         Ok(())
     }
 
@@ -243,12 +246,14 @@ impl Scheduler {
         if let Some(effects) = self.writing.take().filter(|_| fabric.rng.chance(500)) {
             self.disk.persist(&effects.persist);
         }
+
         let disk = std::mem::take(&mut self.disk);
         let history = std::mem::take(&mut self.history);
         let process = self.process + 1;
         let supported_version = self.install(fabric);
         let restarted = Scheduler::new(self.id, self.clock, self.timing, self.planning.clone());
         let Scheduler { wall_offset_ms, is_tampered_with, member_id, is_retiring, .. } = *self;
+
         *self = Scheduler {
             disk,
             history,
@@ -343,6 +348,7 @@ impl Scheduler {
             }
             SchedulerTimer::Resume => self.paused = false,
         }
+
         self.pump(fabric)
     }
 
@@ -361,6 +367,7 @@ impl Scheduler {
             }
             return Ok(());
         }
+
         match (from, packet) {
             (_, Packet::Raft(bytes)) => self.waiting.push(Input::Raft(bytes)),
             (Host::Node(node), Packet::Up(session, message)) => {
@@ -369,6 +376,7 @@ impl Scheduler {
             (_, Packet::Request(request)) => self.waiting.push(Input::Request(*request)),
             (_, Packet::Up(..) | Packet::Down(..) | Packet::Peer(_) | Packet::Response(_)) => {}
         }
+
         self.pump(fabric)
     }
 
@@ -383,6 +391,7 @@ impl Scheduler {
             for input in std::mem::take(&mut self.waiting) {
                 self.handle_input(input, fabric).or_else(|fatal| self.stop_for(&fatal, fabric))?;
             }
+
             let Some(replica) = &mut self.replica else { return Ok(()) };
             match replica.ready() {
                 Ok(Some(effects)) => self.perform(effects, fabric),
@@ -390,10 +399,12 @@ impl Scheduler {
                 Err(FatalError::Version(_)) => self.upgrade(fabric),
                 Err(fatal) => self.stop_for(&fatal, fabric)?,
             }
+
             if let Some(what) = self.missed_update.take() {
                 return Err(InvariantViolation::MissedAssignmentUpdate { what });
             }
         }
+
         Ok(())
     }
 
@@ -408,10 +419,12 @@ impl Scheduler {
                 why: format!("{fatal:?}"),
             });
         }
+
         fabric.note(|| format!("scheduler-{} is quarantined: {fatal}", self.id));
         fabric.safeguards.quarantines += 1;
         self.crash(None, fabric);
         self.disk.is_quarantined = true;
+
         Ok(())
     }
 
@@ -428,6 +441,7 @@ impl Scheduler {
             }
             Input::Request(request) => self.serve(request, fabric),
         }
+
         Ok(())
     }
 
@@ -438,6 +452,7 @@ impl Scheduler {
             let takes_ms = fabric.rng.delay(1..50, 50..5_000);
             self.after(takes_ms, SchedulerTimer::SnapshotWritten, fabric);
         }
+
         if effects.persist.is_empty() {
             self.finish(effects, fabric);
         } else {
@@ -464,12 +479,15 @@ impl Scheduler {
             concerned.merge(applied.affected);
             self.history.insert(applied.index, applied.changes);
         }
+
         for answer in effects.responses {
             self.on_proposal_result(answer, fabric);
         }
+
         for read in effects.reads {
             self.on_read_result(read, fabric);
         }
+
         if !concerned.is_empty() {
             self.assign(&concerned, fabric);
         }

@@ -37,6 +37,7 @@ pub fn setup() -> Op {
         },
         ..NamespaceSpec::default()
     };
+
     let pool = IpPoolSpec {
         network: "192.0.2.0/24".parse().expect("a valid network"),
         addresses: vec!["192.0.2.1-192.0.2.2".parse().expect("a valid range")],
@@ -48,6 +49,7 @@ pub fn setup() -> Op {
     };
     let mut steps = vec![put("public", ObjectSpec::IpPool(pool))];
     steps.extend(NAMESPACES.map(|name| put(name, ObjectSpec::Namespace(namespace.clone()))));
+
     Op::Transaction { steps }
 }
 
@@ -79,6 +81,7 @@ fn random_apply(name: WorkloadName, rng: &mut SimRng) -> Op {
         "name": "main", "image": "app:1", "args": [rng.pick(&["a", "b"])], "resources": {"requests": {"cpu": TASK_CPU}},
         "ports": [{"port": 80, "publish": rng.pick(&[None, None, Some(8000), Some(8001), Some(22)])}],
     });
+
     let spec = json!({
         "kind": "service",
         "replicas": rng.pick(&[0, 0, 1, 2]),
@@ -108,6 +111,7 @@ pub fn check(state: &State) -> Result<(), InvariantViolation> {
         if exceeds_policy(one) {
             return violated(format!("{} exceeds its policy", one.name));
         }
+
         if let Some(other) =
             workloads[..i].iter().find(|other| share_port(one, other) || share_host(one, other))
         {

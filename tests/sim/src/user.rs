@@ -119,14 +119,17 @@ impl User {
         fabric.after(wait_ms, SimEvent::User);
         self.write(fabric);
         self.delete(fabric);
+
         if fabric.rng.chance(300) {
             let number = self.send_request(None, fabric);
             self.reading.insert(number, self.acknowledged);
             self.history.start_read(number);
         }
+
         if self.counter_only {
             return;
         }
+
         if !self.imported {
             self.importing = self.number + 1;
             let reference = "app:1".into();
@@ -186,6 +189,7 @@ impl User {
         } else {
             self.submit(job(self.version), fabric);
         }
+
         if self.has_tenants && self.quiet {
             for op in tenants::cleanup() {
                 self.submit(op, fabric);
@@ -193,11 +197,13 @@ impl User {
         } else if self.has_tenants {
             self.submit(tenants::setup(), fabric);
         }
+
         self.submit(apply("web", 3, self.version, "restart"), fabric);
         self.submit(apply("db", 1, 0, "wait"), fabric);
         for name in ["web", "db"] {
             self.submit(Op::PauseUpdate { name: workload(name), paused: false }, fabric);
         }
+
         for node in 1..=self.nodes {
             self.submit(Op::Uncordon { node: name(node) }, fabric);
         }
@@ -269,6 +275,7 @@ impl User {
         if fabric.rng.chance(300) {
             return Op::DeleteCheckpoint { name };
         }
+
         let as_workload = fabric.rng.chance(200).then(|| workload("copy"));
         Op::RestoreCheckpoint { name, as_workload, allow_file_renumbering: false }
     }
@@ -280,10 +287,12 @@ impl User {
         if waits {
             return;
         }
+
         let count = self.acknowledged + 1;
         self.history.start_write(count);
         let mut labels = Labels::new();
         labels.insert("count".into(), count.to_string());
+
         let name = workload("counter");
         let op = Op::ApplyWorkload { name, labels, spec: Box::new(spec(0, 0, "restart")) };
         let command = Command {
@@ -335,6 +344,7 @@ impl User {
                 if let Some(value) = value {
                     self.history.finish_read(request, value);
                 }
+
                 if let (Some(floor), Some(value)) = (floor, value)
                     && value < floor
                 {
@@ -342,6 +352,7 @@ impl User {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -362,10 +373,12 @@ impl User {
             self.history.finish_write(self.acknowledged);
             self.writing = None;
         }
+
         if let Some(node) = self.deleting.remove(&request) {
             self.to_delete.remove(&node);
             self.deleting.retain(|_, other| *other != node);
         }
+
         self.imported |= request == self.importing;
         if let Reply::Migrations { ids } = reply {
             self.migrations.extend(ids);
@@ -386,6 +399,7 @@ fn random_migration(fabric: &mut Fabric, target: Option<NodeName>) -> Op {
         Some(MigrationMode::StopCopy),
         Some(MigrationMode::PostCopy),
     ];
+
     let overrides = MigrationOverrides {
         mode: fabric.rng.pick(&mode).flatten(),
         // Sometimes shorter than the time to send a single page.
@@ -394,6 +408,7 @@ fn random_migration(fabric: &mut Fabric, target: Option<NodeName>) -> Op {
         on_timeout: fabric.rng.pick(&[OnTimeout::Cancel, OnTimeout::Force, OnTimeout::PostCopy]),
         ..MigrationOverrides::default()
     };
+
     Op::CreateMigration {
         tasks: (first..first + members).map(some_task).collect(),
         target,
@@ -446,6 +461,7 @@ fn job(version: u64) -> Op {
     spec.template.containers[0].resources = Default::default();
     spec.kind = WorkloadKind::Job;
     spec.update = Default::default();
+
     spec.job = Some(JobPolicy {
         completions: 3,
         parallelism: 2,
@@ -463,6 +479,7 @@ fn spec(replicas: u32, version: u64, loss: &str) -> WorkloadSpec {
         0 => serde_json::json!({}),
         _ => serde_json::json!({"minReady": "2s", "progressDeadline": "30s"}),
     };
+
     serde_json::from_value(serde_json::json!({
         "kind": "service", "replicas": replicas,
         "template": {

@@ -128,6 +128,7 @@ impl World {
         let nodes = size(&mut fabric.rng);
         let fault_profile = FaultProfile::draw(&mut fabric.rng, !traps.is_empty());
         fabric.injector.arm(traps);
+
         let clock = |fabric: &mut Fabric| DriftingClock {
             offset_ms: 1_000_000 + fabric.rng.range(0..100_000),
             rate: fabric.rng.range(960..1041),
@@ -136,12 +137,14 @@ impl World {
         for (at_ms, fault) in scenario(&mut fabric.rng, nodes, timing.loss_ms) {
             fabric.after(at_ms, SimEvent::Fault(fault));
         }
+
         let migrations_per_link = fabric.rng.chance(500).then_some(1);
         let planning = PlannerConfig {
             migrations_per_link,
             rebuild_delay_ms: 10_000,
             ..PlannerConfig::default()
         };
+
         let scheduler = |id, fabric: &mut Fabric| {
             let clock = clock(fabric);
             let mut scheduler = Scheduler::new(id, clock, timing, planning.clone());
@@ -152,12 +155,14 @@ impl World {
             (id, scheduler)
         };
         let schedulers = (1..=3).map(|id| scheduler(id, &mut fabric)).collect();
+
         let nodes: BTreeMap<u64, Node> =
             (1..=nodes).map(|id| (id, Node::new(id, clock(&mut fabric)))).collect();
         let user = User::new(nodes.len() as u64);
         let count = fabric.rng.range(0..7);
         let phase_faults = (0..count).filter_map(|_| PhaseFault::draw(&mut fabric.rng)).collect();
         let check = InvariantChecker::new(planning);
+
         World {
             seed,
             fabric,
@@ -208,12 +213,14 @@ impl World {
         self.start();
         self.run_until(2)?;
         self.schedulers.get_mut(&1).map_or(Ok(()), |first| first.bootstrap(&mut self.fabric))?;
+
         let mut backups = Vec::new();
         for quarter in 1..=4 {
             self.run_until(FAULT_PHASE_MS * quarter / 4)?;
             self.operator_errors.back_up_disks(&self.schedulers);
             backups.extend(disaster::back_up(self));
         }
+
         self.stop_faults();
         self.converge()?;
         self.user.history.check()?;
@@ -223,6 +230,7 @@ impl World {
         if self.seed % 3 == 2 {
             crate::operations::run(self)?;
         }
+
         if self.seed.is_multiple_of(3) {
             // Let in-flight user requests finish first, because they could legitimately stop tasks.
             self.user.counter_only = true;
@@ -231,6 +239,7 @@ impl World {
             operator_errors::run(self)?;
             self.converge()?;
         }
+
         Ok(())
     }
 
@@ -238,9 +247,11 @@ impl World {
         for id in self.schedulers.keys() {
             self.fabric.after(1, SimEvent::Scheduler(*id, 0, scheduler::SchedulerTimer::Start));
         }
+
         for id in self.nodes.keys() {
             self.fabric.after(2_500, SimEvent::Node(*id, 0, node::NodeTimer::Start));
         }
+
         self.fabric.after(3_000, SimEvent::User);
         self.fabric.after(8_000, SimEvent::RandomFault);
         self.fabric.fault_rates = self.fault_profile.fault_rates;
@@ -259,6 +270,7 @@ impl World {
         self.fabric.heal();
         self.fabric.injector.disarm();
         self.user.quiet = true;
+
         let older = self
             .schedulers
             .values_mut()
@@ -309,23 +321,28 @@ impl World {
         for fired in self.fabric.injector.take_fired() {
             apply_injection(self, fired);
         }
+
         if self.operator_errors.has_started() {
             // Skip the other checks: they trust the newest log, which operator errors may
             // invalidate.
             return self.operator_errors.check(&self.nodes);
         }
+
         let starts = self.fabric.take_starts();
         if !self.check.trusts_log(&self.schedulers, &self.nodes)? {
             return Ok(());
         }
+
         for start in starts {
             self.check.check_start(&start, &self.schedulers)?;
         }
+
         self.check.check_state(&self.schedulers, &self.nodes, self.fabric.now_ms)?;
         let entered = self.check.take_entered();
         if !entered.is_empty() {
             trigger_phase_faults(self, &entered);
         }
+
         Ok(())
     }
 
@@ -358,6 +375,7 @@ impl World {
             SimEvent::RandomFault => inject_random(self),
             SimEvent::Fault(fault) => inject(self, fault),
         }
+
         Ok(())
     }
 
@@ -385,6 +403,7 @@ impl World {
             .nodes
             .values()
             .filter(|node| node.off && self.user.has_deleted(node.id) && done(node.id));
+
         for id in back.map(|node| node.id).collect::<Vec<_>>() {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.power_on(&mut self.fabric);
@@ -410,6 +429,7 @@ impl World {
         if !fabric.arrives(from, to, &packet) {
             return Ok(());
         }
+
         match (to, packet) {
             (Host::Scheduler(id), packet) => {
                 if let Some(scheduler) = self.schedulers.get_mut(&id) {
@@ -431,6 +451,7 @@ impl World {
             }
             (Host::User, _) => {}
         }
+
         Ok(())
     }
 }

@@ -70,6 +70,7 @@ fn bogus_usage_causes_bounded_migrations() {
         .collect();
     let mut model = build(4, &workloads);
     let mut migrations = 0;
+
     // For six hours, the first node alternates between reporting huge and near-zero usage.
     for step in 0..720 {
         let there: BTreeSet<TaskId> =
@@ -78,6 +79,7 @@ fn bogus_usage_causes_bounded_migrations() {
         model.run_for(30_000, |task| if there.contains(task) { lie } else { (0.3, 10 << 20) });
         migrations += model.balance().len();
     }
+
     assert!(migrations <= 12 * 6, "{migrations} migrations: more than one per task and hour");
 }
 
@@ -128,6 +130,7 @@ fn build(nodes: usize, workloads: &[Workload]) -> ClusterModel {
     for _ in 0..nodes {
         model.add_node(4_000, 1 << 30, CountedResources::new());
     }
+
     for (index, workload) in workloads.iter().enumerate() {
         let template = match workload.rule {
             1 => json!({"affinity": {"awayFrom": ["w00000"]}}),
@@ -137,6 +140,7 @@ fn build(nodes: usize, workloads: &[Workload]) -> ClusterModel {
             5 if index > 0 => json!({"affinity": {"with": ["w00000"]}}),
             _ => json!({}),
         };
+
         let replicas = u32::try_from(workload.starts.len()).expect("few replicas");
         let name = model
             .add_workload(index, replicas, &json!({"memory": "100Mi"}), template)
@@ -145,6 +149,7 @@ fn build(nodes: usize, workloads: &[Workload]) -> ClusterModel {
             let _ = model.place(&name, slot, node % nodes);
         }
     }
+
     model.settle();
     model
 }

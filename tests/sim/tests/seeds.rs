@@ -25,6 +25,7 @@ fn seeds_keep_invariants() {
 fn campaign_seeds_cover_all_faults() {
     let mut total = run_seeds(1..BATCH_SEEDS + 1);
     assert_coverage(&total);
+
     // Which failpoints the migrations reach is random, so more seeds are sometimes needed.
     for block in 1..BATCHES_MAX {
         if uncovered_injection(&total).is_none() {
@@ -32,6 +33,7 @@ fn campaign_seeds_cover_all_faults() {
         }
         total = total.plus(run_seeds(block * BATCH_SEEDS + 1..(block + 1) * BATCH_SEEDS + 1));
     }
+
     assert_eq!(uncovered_injection(&total), None, "\n{}", total.injections);
 }
 
@@ -53,12 +55,14 @@ fn assert_coverage(total: &RunStats) {
         total.restored > 40 && total.balanced > 10 && total.replaced_schedulers > 50,
         "{total:?}"
     );
+
     let accidents = total.safeguards;
     assert!(
         accidents.holds > 10 && accidents.quarantines > 2 && accidents.foreign_calls > 10,
         "{total:?}"
     );
     assert!(total.adoptions > 50 && total.missing_volumes < total.adoptions / 2, "{total:?}");
+
     assert!(total.failovers > 0 && total.volume_migrations > 0, "{total:?}");
 }
 

@@ -40,6 +40,7 @@ impl VmCluster {
         for machine in machines.iter_mut() {
             machine.power_on(Kernel::Stable)?;
         }
+
         machines.iter().try_for_each(Machine::await_boot)?;
         let client = machines.pop_if(|_| size.has_client);
         Ok(VmCluster { machines, client })
@@ -89,6 +90,7 @@ impl VmCluster {
             "ssh-keygen -q -t ed25519 -N '' -f /root/key && cat /root/key.pub",
             SHORT_TIMEOUT,
         )?;
+
         for guest in self.machines.iter().map(Machine::guest) {
             guest.put("/root/.ssh/authorized_keys", key.as_bytes())?;
             // The only deviation from a production install: enable failpoints in the agents.
@@ -98,12 +100,14 @@ impl VmCluster {
                 switches.as_bytes(),
             )?;
         }
+
         admin.run(&format!("dpkg -i {MOUNT}/packages/clusterctl_*.deb"), LONG_TIMEOUT)?;
         let first = &self.machines[0].address;
         self.as_admin(&format!("cluster init root@{first} --scheduler-setting '{TIMING}'"))?;
         for Machine { address, .. } in &self.machines[1..] {
             self.as_admin(&format!("node add root@{address}"))?;
         }
+
         self.as_admin("balancer --mode off").map(drop)
     }
 
@@ -193,6 +197,7 @@ impl VmCluster {
                 .map_or_else(|e| format!("{e:#}"), |a| a.text);
             format!("--- {}\n{output}", machine.name)
         };
+
         on.map(journal).collect::<Vec<_>>().join("\n")
     }
 }
@@ -214,6 +219,7 @@ fn prepare(machine: &Machine) -> Result<()> {
          echo '/dev/vdb {MOUNT} ext4 ro,nofail 0 0' >>/etc/fstab\n\
          mount {MOUNT}\n"
     );
+
     machine.guest().run(&script, LONG_TIMEOUT).map(drop)
 }
 

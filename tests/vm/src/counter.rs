@@ -52,6 +52,7 @@ impl GuestCounter {
         let tally: ClientStats = serde_json::from_str(&text)
             .with_context(|| format!("failed to parse the counter client's output {text:?}"))?;
         ensure!(tally.errors.is_empty(), "counter client saw errors: {}", tally.errors.join("; "));
+
         Ok(tally)
     }
 }
@@ -76,11 +77,14 @@ pub fn count(address: SocketAddr, stop: &Path, tally: &Path) -> Result<()> {
     let counting = CounterClient::start(job)?;
     std::fs::write(tally.with_extension("began"), "")
         .context("failed to create the start marker file")?;
+
     while !counting.is_finished() && !stop.exists() {
         std::thread::sleep(Duration::from_millis(50));
     }
+
     let fresh = tally.with_extension("new");
     std::fs::write(&fresh, serde_json::to_vec(&counting.stop())?)
         .context("failed to write the client statistics")?;
+
     std::fs::rename(&fresh, tally).context("failed to rename the client statistics file")
 }

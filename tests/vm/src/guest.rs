@@ -89,6 +89,7 @@ impl Guest {
             "capture-output": true,
         });
         let pid = session.call("guest-exec", &command)?["pid"].clone();
+
         loop {
             let status = session.call("guest-exec-status", &json!({ "pid": pid }))?;
             if status["exited"] == true {
@@ -100,9 +101,11 @@ impl Guest {
                     text,
                 });
             }
+
             if Instant::now() > deadline {
                 bail!("command timed out after {} s", limit.as_secs());
             }
+
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -121,10 +124,12 @@ impl Session {
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let lines = BufReader::new(stream.try_clone()?);
         let mut session = Session { stream, lines };
+
         // Use a fresh ID, because an earlier session's response may still arrive.
         let id = NEXT_SYNC_ID.fetch_add(1, Ordering::Relaxed);
         session.send("guest-sync", &json!({ "id": id }))?;
         while session.receive()?["return"] != id {}
+
         Ok(session)
     }
 

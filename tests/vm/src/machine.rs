@@ -86,6 +86,7 @@ impl Machine {
             qemu: None,
             past_cpu_time: Duration::ZERO,
         };
+
         let made = Command::new(paths.images.join("qemu-img"))
             .args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"])
             .arg(paths.images.join("base.img"))
@@ -93,6 +94,7 @@ impl Machine {
             .status()
             .context("failed to run qemu-img")?;
         ensure!(made.success(), "qemu-img failed to create the disk for {}", machine.name);
+
         Ok(machine)
     }
 
@@ -121,8 +123,10 @@ impl Machine {
             // Remove stale sockets of a killed QEMU process.
             let _absent = std::fs::remove_file(left);
         }
+
         let console =
             std::fs::File::options().create(true).append(true).open(self.file("console"))?;
+
         // QEMU must die with this process. The parent-death signal is tied to the spawning thread,
         // which is the main thread.
         let mut command = Command::new("setpriv");
@@ -130,6 +134,7 @@ impl Machine {
         command.args(self.arguments(kernel));
         command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console);
         self.qemu = Some(command.spawn().context("failed to start QEMU")?);
+
         Ok(())
     }
 
@@ -181,6 +186,7 @@ impl Machine {
             socket.machine.display(),
             socket.port.display()
         );
+
         let memory = self.size.memory_mib.to_string();
         let kernel_image = show(boot.join("vmlinuz"));
         let initrd = show(boot.join("initrd"));
@@ -189,8 +195,10 @@ impl Machine {
             format!("file={},if=virtio,format=raw,readonly=on", self.paths.payload.display());
         let mac =
             format!("virtio-net-pci,netdev=wire,romfile=,mac=52:54:00:00:00:{:02x}", self.number);
+
         let agent =
             format!("socket,id=agent,server=on,wait=off,path={}", self.file("agent").display());
+
         // Disable the kernel's timer check, which fails if the host deschedules the vCPU. If the
         // kernel panics anyway, it reboots.
         let line = "console=ttyS0 root=/dev/vda rw quiet loglevel=4 mitigations=off net.ifnames=0 \

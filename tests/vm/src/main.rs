@@ -129,6 +129,7 @@ fn run(
         "vm: {machines} machines are up ({})",
         format_times(started.elapsed(), lab.cluster.cpu_time())
     );
+
     let mut passed = 0;
     let mut failed = 0;
     for (number, step) in tier.steps().iter().enumerate() {
@@ -142,6 +143,7 @@ fn run(
             false => {}
         }
     }
+
     println!("vm: total ({})", format_times(started.elapsed(), lab.cluster.cpu_time()));
     println!("vm: {passed} passed, {failed} failed");
     if hold && failed > 0 {
@@ -151,6 +153,7 @@ fn run(
         );
         std::io::stdin().read_line(&mut String::new())?;
     }
+
     ensure!(failed == 0, "{failed} steps failed");
     Ok(())
 }
@@ -183,6 +186,7 @@ fn prepare(size: VmSpec, repository: &Path, tests: Option<&Path>, run: &Path) ->
     let images = repository.join("target/vm");
     let paths =
         VmPaths { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
+
     let contents = PayloadContents {
         repository: repository.to_owned(),
         binaries_dir: programs,

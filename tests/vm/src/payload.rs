@@ -85,6 +85,7 @@ pub fn tests_in(messages: &str) -> Result<Vec<TestBinary>> {
             });
         }
     }
+
     Ok(tests)
 }
 
@@ -96,12 +97,15 @@ pub fn build(contents: &PayloadContents, image: &Path) -> Result<()> {
     for dir in ["bin", "tests", "packages"] {
         fs::create_dir(at(dir))?;
     }
+
     for program in BINARIES.into_iter().chain(["dray-vm"]) {
         copy_stripped(&contents.binaries_dir.join(program), &at("bin").join(program))?;
     }
+
     for test in &contents.tests {
         copy_stripped(&test.path, &at("tests").join(&test.name))?;
     }
+
     for entry in
         fs::read_dir(contents.repository.join("target/dist")).into_iter().flatten().flatten()
     {
@@ -109,12 +113,15 @@ pub fn build(contents: &PayloadContents, image: &Path) -> Result<()> {
             copy_tree(&entry.path(), &at("packages"))?;
         }
     }
+
     for file in FILES {
         copy_tree(&contents.repository.join(file), &at(file))?;
     }
+
     copy_tree(&contents.repository.join("target/images"), &at("images"))?;
     copy_tree(&contents.criu, &at("criu"))?;
     fs::File::create(image)?.set_len(IMAGE_BYTES)?;
+
     run(Command::new("mke2fs").args(["-q", "-t", "ext4", "-d"]).arg(tree.path()).arg(image))
 }
 
@@ -144,12 +151,14 @@ mod tests {
 {"reason":"compiler-artifact","manifest_path":"/r/runtime/Cargo.toml","target":{"name":"lib"},"profile":{"test":false},"executable":null}
 {"reason":"compiler-artifact","manifest_path":"/r/runtime/Cargo.toml","target":{"name":"tool"},"profile":{"test":false},"executable":"/t/tool"}
 {"reason":"build-finished","success":true}"#;
+
         let found: Vec<(String, bool)> = tests_in(messages)
             .unwrap()
             .into_iter()
             .map(|test| (test.name, test.is_helper))
             .collect();
         assert_eq!(found, [("runtime-life".to_owned(), false), ("runtime-tool".to_owned(), true)]);
+
         assert!(tests_in("no JSON").is_err());
     }
 }

@@ -99,11 +99,13 @@ fn installs(lab: &mut VmTestEnv) -> Result<String> {
     let guest = lab.cluster.guest(2)?;
     let keys =
         "stat -c %a /etc/dray/node/key.pem /var/lib/dray-scheduler-key/cluster.key | sort -u";
+
     ensure!(
         guest.run(keys, SHORT_TIMEOUT)? == "600\n",
         "private keys must have mode 600, found: {}",
         guest.run(keys, SHORT_TIMEOUT)?
     );
+
     let user = guest.run("ps -o user= -C dray-scheduler", SHORT_TIMEOUT)?;
     ensure!(
         user.trim() != "root" && !user.trim().is_empty(),
@@ -111,6 +113,7 @@ fn installs(lab: &mut VmTestEnv) -> Result<String> {
     );
     lab.cluster.as_admin(&format!("node add root@{}", lab.cluster.machines[1].address))?;
     lab.cluster.await_nodes(3)?;
+
     Ok(String::from("schedulers run unprivileged, and only their owners can read the keys"))
 }
 
@@ -125,6 +128,7 @@ fn purges(lab: &mut VmTestEnv) -> Result<String> {
     if cluster.await_running(TASK, None)?.node != "machine-2" {
         cluster.migrate(TASK, "machine-2")?;
     }
+
     cluster.guest(2)?.run("dpkg --purge dray dray-criu clusterctl", LONG_TIMEOUT)?;
     let find = "find /etc /usr /var/lib /run -xdev \\( -path /run/systemd -o -name '*.service.d' \\) -prune -o \
             \\( -name '*dray*' -o -name 'clusterctl*' \\) -print
@@ -133,6 +137,7 @@ fn purges(lab: &mut VmTestEnv) -> Result<String> {
         let left = cluster.guest(number)?.run(find, SHORT_TIMEOUT)?;
         ensure!(left.is_empty(), "left on machine {number}: {left}");
     }
+
     Ok(String::from("no file, process, mount, link or firewall table is left"))
 }
 
@@ -147,9 +152,11 @@ fn starts_redis(lab: &mut VmTestEnv) -> Result<String> {
     cluster
         .guest(1)?
         .run(&format!("{relaxed_manifest} | clusterctl apply --no-wait -f -"), LONG_TIMEOUT)?;
+
     let task = cluster.await_running(TASK, None)?;
     let fill = format!("for i = 1, {KEYS} do redis.call(\"set\", i, string.rep(\"x\", 1000)) end");
     cluster.ctl(&format!("exec {TASK} -- redis-cli eval '{fill}' 0"))?;
+
     Ok(format!("on {} with IP {}", task.node, task.ip))
 }
 
@@ -161,12 +168,14 @@ fn migrates_back_and_forth(lab: &mut VmTestEnv) -> Result<String> {
         cluster.guest(number_of(third(&task.node, away)))?,
         redis_address(task.ip),
     )?;
+
     let there = cluster.migrate(TASK, away)?;
     let back = cluster.migrate(TASK, &task.node)?;
     let tally = counter.stop()?;
     for migration in [&there, &back] {
         check_precopy(migration).with_context(|| migration.name.clone())?;
     }
+
     Ok(format!(
         "{}; {}; {}",
         migration_summary(&there),
@@ -180,6 +189,7 @@ fn agent_restarts(lab: &mut VmTestEnv) -> Result<String> {
     let guest = lab.cluster.guest(number_of(&task.node))?;
     let init = "pgrep -o -x redis-server";
     let before = guest.run(init, SHORT_TIMEOUT)?;
+
     for signal in ["TERM", "KILL"] {
         guest.run(
             &format!("systemctl kill --kill-whom=main --signal={signal} dray-node-agent"),
@@ -191,10 +201,12 @@ fn agent_restarts(lab: &mut VmTestEnv) -> Result<String> {
         )?;
         lab.cluster.await_running(TASK, Some(&task.node))?;
     }
+
     ensure!(
         guest.run(init, SHORT_TIMEOUT)? == before,
         "container did not survive the agent restart"
     );
+
     Ok(String::from("the container's process survived"))
 }
 
@@ -217,6 +229,7 @@ pub(crate) fn check_precopy(migration: &Migration) -> Result<()> {
         "expected softDirty page tracking, got {}",
         params.dirty_tracking
     );
+
     let first = rounds.first().context("migration had no pre-copy round")?;
     ensure!(
         *memory_bytes > u64::from(KEYS) * 1000,
@@ -226,6 +239,7 @@ pub(crate) fn check_precopy(migration: &Migration) -> Result<()> {
         frozen_bytes * 4 < first.sent_bytes,
         "too much data sent while frozen ({frozen_bytes} bytes); pre-copy rounds: {rounds:?}"
     );
+
     Ok(())
 }
 

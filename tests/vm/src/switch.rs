@@ -54,10 +54,12 @@ pub fn connect(sockets: &[NicSockets]) -> Result<()> {
         std::thread::spawn(move || {
             outbox.iter().for_each(|frame| drop(sender.send_to(&frame, &machine)))
         });
+
         let queues = queues.clone();
         let table = table.clone();
         std::thread::spawn(move || forward(&port, number, &queues, &table));
     }
+
     Ok(())
 }
 
@@ -72,6 +74,7 @@ fn forward(
         let length = port.recv(&mut buffer)?;
         let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
         table.insert(buffer[6..12].to_vec(), own);
+
         let known = table.get(&buffer[..6]);
         for (number, queue) in queues.iter().enumerate() {
             if number != own && known.is_none_or(|known| *known == number) {
@@ -92,17 +95,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let sockets = ["a", "b", "c"].map(|name| NicSockets::of(dir.path(), name));
         connect(&sockets).unwrap();
+
         let cards: Vec<UnixDatagram> =
             sockets.iter().map(|socket| UnixDatagram::bind(&socket.machine).unwrap()).collect();
         cards[1].send_to(b"frame", &sockets[1].port).unwrap();
+
         for card in [&cards[0], &cards[2]] {
             card.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
             let mut frame = [0; 16];
             let length = card.recv(&mut frame).unwrap();
             assert_eq!(&frame[..length], b"frame");
         }
+
         cards[1].set_nonblocking(true).unwrap();
         assert!(cards[1].recv(&mut [0; 16]).is_err(), "frame must not be echoed to its sender");
+
         // The first machine takes no more frames, as during a reboot.
         cards[1].set_nonblocking(false).unwrap();
         for _ in 0..2 * QUEUE_FRAMES {

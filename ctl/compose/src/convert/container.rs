@@ -81,6 +81,7 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
         (None, None) => return Err(node.diagnostic("either `image` or `build` is required")),
     };
     to.set("image", image.clone());
+
     if let Some(written) = node.find("build") {
         let always = node.text_at("pull_policy")? == Some("build");
         cx.builds.push(ImageBuild { always, ..build(written, image.text()?)? });
@@ -93,6 +94,7 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
         };
         to.set("imagePullPolicy", policy.with_text(word));
     }
+
     Ok(())
 }
 
@@ -102,6 +104,7 @@ fn build(node: &Node, image: &str) -> Result<ImageBuild> {
     for (name, value) in node.entries_at("args")?.iter().filter(|(_, value)| !value.is_null()) {
         args.insert(name.clone(), value.text()?.into());
     }
+
     Ok(ImageBuild {
         image: image.into(),
         dockerfile: node.text_at("dockerfile")?.map(|file| context.join(file)),
@@ -126,9 +129,11 @@ fn command(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
             to.set("command", entrypoint.with_texts(words));
         }
     }
+
     if let Some(command) = service.node.find("command") {
         to.set(field, command.with_texts(units::command_args(command)?));
     }
+
     Ok(())
 }
 
@@ -144,6 +149,7 @@ fn plain_keys(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
             to.set(&request, limit.with_text(least));
         }
     }
+
     Ok(())
 }
 
@@ -161,10 +167,12 @@ fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
         ("device_read_iops", "ioLimits.readIops", units::limit),
         ("device_write_iops", "ioLimits.writeIops", units::limit),
     ];
+
     for (key, field, unit) in table {
         let [first, others @ ..] = service.node.items_at(&format!("blkio_config.{key}"))? else {
             continue;
         };
+
         if to.items_at("volumes")?.is_empty() {
             cx.report.warn(
                 first,
@@ -172,11 +180,13 @@ fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
             );
             continue;
         }
+
         copy_fields(first, to, &[("rate", field, unit)])?;
         for other in others {
             cx.report.warn(other, "ignored: the first rate applies to every volume of the service");
         }
     }
+
     Ok(())
 }
 
@@ -194,6 +204,7 @@ fn security_options(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
                 .error(option, "not supported: custom seccomp, AppArmor and SELinux profiles"),
         }
     }
+
     Ok(())
 }
 
@@ -213,6 +224,7 @@ fn namespaces(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Resu
             cx.report.error(mode, format!("not supported: {reason}"));
         }
     }
+
     Ok(())
 }
 
@@ -244,6 +256,7 @@ fn health(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
         Some(command) => to.set("healthcheck", probe(check, command)?),
         None => to.set("healthcheck.disable", check.with_plain(true)),
     }
+
     Ok(())
 }
 
@@ -264,6 +277,7 @@ fn hooks(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
             }
         }
     }
+
     Ok(())
 }
 
@@ -272,6 +286,7 @@ fn health_command(test: &Node) -> Result<Option<Node>> {
     if let Ok(line) = test.text() {
         return Ok(in_shell(line));
     }
+
     match units::command_args(test)?.split_first().map(|(first, rest)| (first.as_str(), rest)) {
         Some(("NONE", _)) => Ok(None),
         Some(("CMD", words)) => Ok(Some(test.with_texts(words))),
@@ -288,6 +303,7 @@ fn probe(check: &Node, command: Node) -> Result<Node> {
         |key| Ok(check.find(key).map(units::duration).transpose()?.filter(|time| !time.is_zero()));
     let interval = time("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL);
     let timeout = time("timeout")?;
+
     // A probe's timeout can't exceed its interval, so raise the interval rather than shorten the
     // configured timeout.
     let every = interval.max(timeout.unwrap_or_default());
@@ -302,8 +318,10 @@ fn probe(check: &Node, command: Node) -> Result<Node> {
         "startPeriod",
         units::with_time(check, time("start_period")?.unwrap_or_default().max(START_PERIOD_MIN)),
     );
+
     if let Some(retries @ 1..) = check.find("retries").map(Node::number).transpose()? {
         probe.set("failureThreshold", check.with_plain(retries.min(FAILURE_THRESHOLD_MAX)));
     }
+
     Ok(probe)
 }

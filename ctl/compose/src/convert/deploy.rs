@@ -25,6 +25,7 @@ fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
         kind => kind,
     };
     spec.set("type", node.with_text(kind));
+
     if let Some(replicas) = node.find("deploy.replicas").or(node.find("scale")) {
         for field in
             if kind == "job" { &["job.completions", "job.parallelism"][..] } else { &["replicas"] }
@@ -32,6 +33,7 @@ fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
             spec.set(field, units::number(replicas)?);
         }
     }
+
     Ok(())
 }
 
@@ -42,6 +44,7 @@ fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result
     {
         spec.set("update.minReady", units::with_time(config, longest));
     }
+
     let at_once = |node: &Node| {
         Ok(node.with_plain(Some(node.number()?).filter(|count| *count > 0).unwrap_or(ALL_AT_ONCE)))
     };
@@ -49,6 +52,7 @@ fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result
         Ok(node
             .with_text(node.choice(&[("stop-first", "stopFirst"), ("start-first", "startFirst")])?))
     };
+
     let action = |node: &Node| {
         Ok(node.with_text(node.choice(&[("rollback", "rollback"), ("pause", "pause")])?))
     };
@@ -79,6 +83,7 @@ fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Resul
         (None, None) => node.with_keys(&[("mode", "onFailure")]),
     };
     spec.set("template.restart", policy);
+
     Ok(())
 }
 
@@ -92,11 +97,13 @@ fn short_restart(node: &Node) -> Result<Node> {
         ("unless-stopped", "always"),
         ("on-failure", "onFailure"),
     ];
+
     let (word, retries) = node.text()?.split_once(':').unwrap_or((node.text()?, "0"));
     let mut policy = node.with_keys(&[("mode", node.with_text(word).choice(&modes)?)]);
     if let retries @ 1.. = node.with_text(retries).number()? {
         policy.set("retries", node.with_plain(retries));
     }
+
     Ok(policy)
 }
 
@@ -110,6 +117,7 @@ fn long_restart(node: &Node) -> Result<Node> {
     ];
     let mode = node.find("condition").map_or(Ok("always"), |word| word.choice(&modes))?;
     let mut policy = node.with_keys(&[("mode", mode)]);
+
     let delay = |node: &Node| {
         Ok(units::with_time(node, units::duration(node)?.max(Duration::from_millis(100))))
     };
@@ -122,6 +130,7 @@ fn long_restart(node: &Node) -> Result<Node> {
             ("max_attempts", "retries", units::limit),
         ],
     )?;
+
     Ok(policy)
 }
 
@@ -153,6 +162,7 @@ fn placement(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Re
             ),
         }
     }
+
     Ok(())
 }
 
@@ -178,5 +188,6 @@ pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut N
             );
         }
     }
+
     Ok(())
 }

@@ -43,11 +43,13 @@ pub(super) fn all<'a>(services: &'a [Service<'a>]) -> Result<Vec<ServiceGroup<'a
         set.sort_unstable();
         sets.push(set);
     }
+
     let groups = sets.iter().map(|set| {
         let members: Vec<_> = set.iter().map(|at| &services[*at]).collect();
         let primary = primary_service(members.iter().copied()).map_or("", |service| service.name);
         ServiceGroup { name: workload_name(primary), members }
     });
+
     topological_sort(groups.collect(), ServiceGroup::dependency_on, |cycle| {
         let names: Vec<_> = cycle.iter().map(|group| group.names().join("+")).collect();
         format!(
@@ -127,6 +129,7 @@ impl<'a> ServiceGroup<'a> {
             .active()
             .flat_map(|service| &service.dependencies)
             .filter(|need| self.member(need.on).is_none());
+
         let needs = outside.filter_map(|need| {
             let other = groups.iter().find(|group| group.member(need.on).is_some())?;
             // A task is ready only when its init containers have succeeded.
@@ -138,6 +141,7 @@ impl<'a> ServiceGroup<'a> {
                 required: need.required,
             })
         });
+
         needs.collect()
     }
 
@@ -159,10 +163,12 @@ impl<'a> ServiceGroup<'a> {
                 );
             }
         }
+
         for service in self.active().filter(|service| service.name != main.name) {
             report.warn(service.node, format!(
                 "runs as a container of workload/{} because they share a volume or namespace; the \
                  containers share one IP address and cannot listen on the same port", self.name));
+
             for key in TASK_LEVEL_KEYS.iter().filter(|_| !service.runs_to_completion) {
                 if let Some(own) =
                     service.node.find(key).filter(|own| Some(*own) != main.node.find(key))
@@ -177,6 +183,7 @@ impl<'a> ServiceGroup<'a> {
                 }
             }
         }
+
         self.check_order(report);
         ports::check_shared(self, report);
     }

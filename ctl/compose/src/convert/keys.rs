@@ -184,6 +184,7 @@ pub(super) fn check_project(root: &Node, report: &mut Diagnostics) -> Result {
             }
         }
     }
+
     Ok(())
 }
 

@@ -91,12 +91,14 @@ pub(super) fn inherited<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Resul
                  image cannot be shared"
             )));
         }
+
         let free =
             theirs.filter(|mount| service.mounts.iter().all(|own| own.target != mount.target));
         found.extend(
             free.map(|mount| Mount { read_only: mount.read_only || mode == "ro", ..mount.clone() }),
         );
     }
+
     Ok(found)
 }
 
@@ -144,8 +146,10 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
                 Ok(())
             }
         };
+
         cx.report.keep(done);
     }
+
     Ok(())
 }
 
@@ -158,6 +162,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
         cx.report.warn(node, "ignored: an empty volume would hide the existing files at this path");
         return Ok(());
     }
+
     if let Some(outer) = around.find(|outer| outer.is_volume()) {
         return Err(node.diagnostic(format!(
             "not supported: nested volumes; remove this entry to store these files in the volume \
@@ -165,6 +170,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
             outer.target
         )));
     }
+
     let (name, definition) = match &mount.source {
         MountSource::Named(name) => (sanitize_name(name), cx.defined("volumes", name, node)?),
         MountSource::Empty(path) => (directory_name(mount, path)?, node),
@@ -180,10 +186,12 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     if is_external(definition)? {
         return Err(definition.diagnostic("not supported: external volumes, because the service would start with an empty one; remove `external` and copy the data in with `clusterctl cp`"));
     }
+
     let mut volume = node.with_keys(&[("name", &name), ("mountPath", mount.target)]);
     if !matches!(mount.source, MountSource::Empty(_)) && !node.is_on("volume.nocopy")? {
         volume.set("fromImage", node.with_plain(true));
     }
+
     // Docker reserves no disk space for a volume, so reserve little. An explicit size is reserved
     // in full, as in a manifest.
     if definition.find("x-dray.size").is_none() {
@@ -195,6 +203,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     if mount.read_only {
         volume.set("readOnly", node.with_plain(true));
     }
+
     to.push("volumes", volume);
     Ok(())
 }
@@ -212,6 +221,7 @@ fn directory_name(mount: &Mount<'_>, path: &Path) -> Result<String> {
             source.text()?
         )));
     }
+
     let relative =
         path.strip_prefix(&source.location.file.dir).unwrap_or(Path::new(source.text()?));
     Ok(sanitize_name(&format!("dir-{}", relative.display())))
@@ -223,28 +233,34 @@ fn host_path(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node)
         cx.report.warn(node, "ignored: set the time zone with the TZ environment variable");
         return Ok(());
     }
+
     if path.ends_with(".sock") {
         return Err(node.diagnostic(
             "not supported: host sockets cannot be mounted, and Dray has no Docker API",
         ));
     }
+
     if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| Path::new(path).starts_with(dir)) {
         return Err(
             node.diagnostic("not supported: the host's /, /proc, /sys and /dev cannot be mounted")
         );
     }
+
     if Path::new(path).is_file() {
         return Err(node.diagnostic(
             "not supported: only host directories can be mounted; list the file in `configs` or \
              `secrets` to give the service a copy",
         ));
     }
+
     let offer = format!("host_paths = [\"{path}{}\"]", if mount.read_only { "" } else { ":rw" });
     cx.report
         .warn(node, format!("requires a node with {offer} in node-agent.toml (see docs/data.md)"));
+
     let mut wanted = node.with_keys(&[("path", path), ("mountPath", mount.target)]);
     wanted.set("readOnly", node.with_plain(mount.read_only));
     to.push("hostPaths", wanted);
+
     Ok(())
 }
 
@@ -264,6 +280,7 @@ pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
         }
         add_tmpfs(&long, to)?;
     }
+
     Ok(())
 }
 
@@ -271,6 +288,7 @@ fn add_tmpfs(mount: &Node, to: &mut Node) -> Result {
     if mount.text_at("target")? == Some("/dev/shm") {
         return copy_fields(mount, to, &[("tmpfs.size", "shmSize", units::bytes)]);
     }
+
     let mut tmpfs = mount.with_keys(&[]);
     copy_fields(
         mount,
@@ -278,5 +296,6 @@ fn add_tmpfs(mount: &Node, to: &mut Node) -> Result {
         &[("target", "mountPath", units::text), ("tmpfs.size", "size", units::bytes)],
     )?;
     to.push("tmpfs", tmpfs);
+
     Ok(())
 }

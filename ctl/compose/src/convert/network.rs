@@ -25,6 +25,7 @@ pub(super) fn connect(
             found => found?,
         };
         is_sealed &= definition.is_on("internal")?;
+
         if is_external(definition)? {
             is_open = true;
             cx.report.warn(
@@ -35,20 +36,24 @@ pub(super) fn connect(
             );
         }
     }
+
     let peers = add_peer_aliases(&own.iter().map(|(name, _)| *name).collect(), groups, spec)?;
     if !is_open {
         spec.set("allowFrom", spec.with_texts(peers));
     }
+
     // In Docker a service is reachable before it is healthy, and some services need each other to
     // become healthy.
     spec.set("unreadyFallback", spec.with_plain(true));
     if is_sealed {
         spec.set("egress", spec.with_text("none"));
     }
+
     for service in group.active() {
         links(service, groups, spec)?;
         extra_hosts(cx, service, spec)?;
     }
+
     remove_redundant_aliases(spec, &group.name);
     Ok(())
 }
@@ -89,6 +94,7 @@ fn add_peer_aliases<'g>(
         let shared = networks(service).into_iter().filter(|(name, _)| own.contains(name));
         peers.extend(shared.map(|(_, joined)| (group.name.as_str(), service, joined)));
     }
+
     // If two services have the same alias, an active one wins.
     peers.sort_by_key(|(_, service, _)| service.is_active);
     for (workload, service, joined) in &peers {
@@ -99,10 +105,12 @@ fn add_peer_aliases<'g>(
         }
         add_host(spec, service.name, service.node.with_text(*workload));
     }
+
     // An alias never shadows the name of an active service.
     for (workload, service, _) in peers.iter().filter(|(_, service, _)| service.is_active) {
         add_host(spec, service.name, service.node.with_text(*workload));
     }
+
     Ok(peers.iter().map(|(workload, ..)| *workload).collect())
 }
 
@@ -138,6 +146,7 @@ fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> 
             Err(_) => cx.report.error(node, "expected an IP address"),
         }
     }
+
     Ok(())
 }
 

@@ -68,12 +68,14 @@ impl Context<'_> {
             _ => ("binaryData", origin.with_text(BASE64_STANDARD.encode(&bytes))),
         };
         let slot = object.slot(section).slot(key);
+
         if !slot.is_null() && *slot != value {
             return Err(origin.diagnostic(format!(
                 "name conflicts with {}: both become {word} {name}; rename one",
                 slot.location
             )));
         }
+
         *slot = value;
         Ok(format!("{name}/{key}"))
     }
@@ -103,19 +105,23 @@ pub(super) fn secrets_and_configs(
                 .defined(section, name, reference)
                 .and_then(|definition| object(cx, kind, name, definition));
             let Some(from) = cx.report.keep(from) else { continue };
+
             let mut file = reference.with_keys(&[
                 ("path", reference.required("target")?.text()?),
                 (kind.field(), &from),
                 ("mode", "0444"),
             ]);
             copy_fields(reference, &mut file, &[("mode", "mode", units::mode)])?;
+
             let id = |key| reference.find(key).map_or(Ok(0), Node::number);
             if (id("uid")?, id("gid")?) != (0, 0) {
                 file.set("owner", reference.with_text(format!("{}:{}", id("uid")?, id("gid")?)));
             }
+
             to.push("files", file);
         }
     }
+
     Ok(())
 }
 
@@ -138,8 +144,10 @@ fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -
                 &cx.merged.name,
             )));
         }
+
         return Ok(format!("{object}/{}", key_for(name)));
     }
+
     let bytes = match ["file", "environment", "content"].map(|key| definition.find(key)) {
         [Some(file), None, None] => {
             cx.warn_if_outside_project(&file.path()?, file);
@@ -159,6 +167,7 @@ fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -
             ));
         }
     };
+
     cx.store((kind, &sanitize_name(name)), &key_for(name), bytes, definition)
 }
 
@@ -178,6 +187,7 @@ pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut 
         };
         to.push("env", node.with_keys(&[("name", name), (field, &value)]));
     }
+
     Ok(())
 }
 
@@ -189,6 +199,7 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
         if !path.exists() && !file.find("required").map_or(Ok(true), Node::flag)? {
             continue;
         }
+
         cx.warn_if_outside_project(&path, file);
         let text = read::text(&path, &file.location)?;
         let is_raw =
@@ -196,8 +207,10 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
         let found =
             if is_raw { dotenv::parse_raw(&text) } else { dotenv::parse(&path, &text, &known)? };
         all.extend(found.iter().map(|(name, value)| (name.clone(), file.with_text(value))));
+
         known.extend(found.into_iter().filter(|(name, _)| !cx.merged.variables.contains_key(name)));
     }
+
     Ok(all)
 }
 

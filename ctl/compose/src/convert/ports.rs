@@ -19,6 +19,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
         let found = convert_entry(written, cx.report);
         ports.extend(cx.report.keep(found).unwrap_or_default());
     }
+
     // If two entries have the same port, keep the one that publishes it.
     ports.sort_by_key(|port| port.find("publish").is_none());
     for port in ports {
@@ -39,6 +40,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             (Some(_), _) => {}
         }
     }
+
     Ok(())
 }
 
@@ -72,6 +74,7 @@ fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> 
             written.diagnostic("the host and container port ranges must have the same length")
         );
     }
+
     let protocol = written.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
     let is_udp = written.with_text(protocol).choice(&[("tcp", false), ("udp", true)])?;
     let name = written.text_at("name")?;
@@ -87,8 +90,10 @@ fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> 
         if let Some(publish) = published.as_mut().and_then(Iterator::next) {
             port.set("publish", written.with_plain(publish));
         }
+
         port
     });
+
     Ok(ports.collect())
 }
 
@@ -99,6 +104,7 @@ fn published(written: &Node, report: &mut Diagnostics) -> Result<Option<RangeInc
     let address: IpAddr = address
         .parse()
         .map_err(|_| written.diagnostic(format!("invalid IP address {address:?}")))?;
+
     let why = match written
         .find("published")
         .map(range)
@@ -114,12 +120,14 @@ fn published(written: &Node, report: &mut Diagnostics) -> Result<Option<RangeInc
         None => "Dray does not assign random host ports",
         Some(ports) => return Ok(Some(ports)),
     };
+
     report.warn(
         written,
         format!(
             "not published: {why}; use `clusterctl port-forward` to reach it from this machine"
         ),
     );
+
     Ok(None)
 }
 
@@ -128,6 +136,7 @@ fn range(node: &Node) -> Result<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = first.parse::<u16>().ok().zip(last.parse().ok()).map(|(first, last)| first..=last);
     let range = range.filter(|range| (1..=PORT_RANGE_MAX).contains(&range.len()));
+
     range.ok_or_else(|| {
         node.diagnostic(format!(
             "{text:?}: expected a port up to 65535, or a range of up to {PORT_RANGE_MAX} ports"

@@ -44,11 +44,13 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
     let services: Vec<_> =
         written.map(|(name, node)| read(cx, name, node)).collect::<Result<_>>()?;
     check_profiles(cx, &services)?;
+
     for service in services.iter().filter(|service| service.is_active) {
         for dependency in &service.dependencies {
             cx.report.keep(check_dependency(dependency, &services));
         }
     }
+
     let mut services = topological_sort(services, Service::dependency_on, |cycle| {
         let names: Vec<_> = cycle.iter().map(|service| service.name).collect();
         format!("dependency cycle between services: {}", names.join(" -> "))
@@ -62,6 +64,7 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
         services[at].runs_to_completion = ends;
         services[at].mounts.extend(borrowed);
     }
+
     Ok(services)
 }
 
@@ -83,6 +86,7 @@ pub(super) fn topological_sort<'n, T>(
         let awaited = |at: usize| {
             (0..left.len()).find_map(|next| Some((next, waits_for(&left[at], &left[next])?)))
         };
+
         // Follow dependencies from the first item until reaching one that has none, or a cycle.
         let mut way = Vec::new();
         let mut at = 0;
@@ -95,8 +99,10 @@ pub(super) fn topological_sort<'n, T>(
             }
             at = next;
         }
+
         sorted.push(left.remove(at));
     }
+
     Ok(sorted)
 }
 
@@ -107,6 +113,7 @@ fn read<'a>(cx: &mut Context<'a>, name: &'a str, node: &'a Node) -> Result<Servi
     if is_active {
         keys::check_service(node, cx.report);
     }
+
     Ok(Service {
         name,
         node,
@@ -133,6 +140,7 @@ fn check_profiles(cx: &Context<'_>, services: &[Service<'_>]) -> Result {
             suggestion(unknown, known)
         )));
     }
+
     if services.iter().any(|service| service.is_active) {
         Ok(())
     } else {
@@ -148,6 +156,7 @@ fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
         required: true,
         shares_task: false,
     };
+
     let mut found = Vec::new();
     for (on, node) in service.entries_at("depends_on")? {
         let condition = node
@@ -156,9 +165,11 @@ fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
         let required = node.find("required").map_or(Ok(true), Node::flag)?;
         found.push(Dependency { condition, required, ..plain(on.as_str(), node) });
     }
+
     for node in service.items_at("links")?.iter().chain(service.items_at("volumes_from")?) {
         found.push(plain(node.text()?.split(':').next().unwrap_or_default(), node));
     }
+
     for node in ["network_mode", "pid"].into_iter().filter_map(|key| service.find(key)) {
         found.extend(
             node.text()?
@@ -166,6 +177,7 @@ fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
                 .map(|on| Dependency { shares_task: true, ..plain(on, node) }),
         );
     }
+
     Ok(found)
 }
 

@@ -57,6 +57,7 @@ pub(super) fn bytes(node: &Node) -> Result<Node> {
         .into_iter()
         .zip(0..)
         .find(|(known, _)| *known == unit.trim_end_matches(['b', 'i']));
+
     match power.and_then(|(_, power)| scaled(amount.trim(), 1024f64.powi(power))) {
         None => Err(node.diagnostic("expected a size such as 512m or 2g")),
         Some(0) => Ok(node.with(Value::Null)),

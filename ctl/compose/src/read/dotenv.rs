@@ -20,14 +20,17 @@ pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variab
             column: 1,
             ..SourceLocation::of(path)
         };
+
         if let Some((name, value)) =
             statement(&mut rest, &known).map_err(|problem| location().diagnostic(problem))?
         {
             known.entry(name.clone()).insert_entry(outer.get(&name).unwrap_or(&value).clone());
             found.insert(name, value);
         }
+
         rest = rest.trim_start();
     }
+
     Ok(found)
 }
 
@@ -50,13 +53,16 @@ fn statement(
         take_until(rest, &['\n']);
         return Ok(None);
     }
+
     let name = take_until(rest, &['=', ':', '\n']).trim_start_matches("export ").trim();
     if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "_.-[]".contains(c)) {
         return Err("expected NAME=value".into());
     }
+
     let Some(after) = rest.strip_prefix(['=', ':']) else {
         return Ok(known.get(name).map(|value| (name.into(), value.clone())));
     };
+
     *rest = after.trim_start_matches([' ', '\t']);
     let written = match rest.chars().next() {
         Some(quote @ ('"' | '\'')) => {
@@ -64,6 +70,7 @@ fn statement(
         }
         _ => take_until(rest, &['\n']).split(" #").next().unwrap_or_default().trim_end().into(),
     };
+
     // Don't name the unset variable: the text after a dollar sign may be part of a password.
     let unset = |_| {
         format!(
@@ -102,6 +109,7 @@ fn quoted(rest: &mut &str, quote: char) -> Option<String> {
             c => value.push(c),
         }
     }
+
     *rest = chars.as_str();
     Some(value)
 }

@@ -54,6 +54,7 @@ fn pairs(node: &mut Node, separators: &[char]) -> Result {
             None => *map.slot(item.text()?) = item.with(Value::Null),
         }
     }
+
     node.value = map.value;
     Ok(())
 }
@@ -100,6 +101,7 @@ fn volume(item: &mut Node) -> Result {
         };
         let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
         let mut long = item.with_keys(&[("type", kind), ("source", source), ("target", target)]);
+
         for option in options.split(',') {
             match option {
                 "ro" => long.set("read_only", item.with_plain(true)),
@@ -116,8 +118,10 @@ fn volume(item: &mut Node) -> Result {
                 }
             }
         }
+
         *item = long;
     }
+
     item.set("target", absolute(item.required("target")?, "/")?);
     Ok(())
 }

@@ -22,6 +22,7 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
         *base = over;
         return;
     }
+
     match (&mut base.value, over.value) {
         (Value::Map(_), Value::Map(entries)) => {
             for (name, value) in entries {

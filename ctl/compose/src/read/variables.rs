@@ -15,6 +15,7 @@ pub(super) fn interpolate(node: &mut Node, variables: &Variables, report: &mut D
             Err(problem) => report.error(node, problem),
         }
     }
+
     for child in node.children_mut() {
         interpolate(child, variables, report);
     }
@@ -35,11 +36,14 @@ pub(super) fn expand(mut text: &str, variables: &Variables) -> Result<String, St
             (None, (name, rest)) => (braced(name, variables)?, rest),
         };
         expanded.extend([before, &value]);
+
         if expanded.len() > super::TEXT_BYTES_MAX {
             return Err("value is too long after variable interpolation".into());
         }
+
         text = rest;
     }
+
     Ok(expanded + text)
 }
 
@@ -66,6 +70,7 @@ fn closing_brace(text: &str) -> Option<usize> {
 fn braced(inside: &str, variables: &Variables) -> Result<String, String> {
     const FORMS: &str = "invalid interpolation; use ${NAME}, ${NAME:-default}, ${NAME:?message}, \
                          ${NAME:+text}, or $$ for a dollar sign";
+
     let (name, rest) = split_name(inside);
     // The operators with a colon treat an empty value as unset.
     let value = variables.get(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));

@@ -20,6 +20,7 @@ pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>
         column: marker.col() + 1,
         field: String::new(),
     };
+
     let mut builder = Builder::default();
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| {
@@ -33,10 +34,12 @@ pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>
         })?;
         builder.handle_event(&event, location(&span.start))?;
     }
+
     builder.documents.retain(|document| !document.is_null());
     for document in builder.documents.iter_mut() {
         name_fields(document, "", 0)?;
     }
+
     Ok(builder.documents)
 }
 
@@ -83,12 +86,14 @@ impl Builder {
             Event::SequenceEnd | Event::MappingEnd => return self.close(),
             _ => return Ok(()),
         };
+
         let bytes_before = self.bytes;
         self.bytes += bytes + size_of::<Node>();
         if self.bytes > TREE_BYTES_MAX || self.open.len() > DEPTH_MAX {
             return Err(location
                 .diagnostic("file is too large or too deeply nested after expanding aliases"));
         }
+
         let node = Node { value, merging: merging(event.tag(), &location)?, location };
         self.open.push(PartialNode {
             node,
@@ -96,6 +101,7 @@ impl Builder {
             anchor: event.anchor_id(),
             bytes_before,
         });
+
         if matches!(event, Event::Scalar(..) | Event::Alias(_)) { self.close() } else { Ok(()) }
     }
 
@@ -103,14 +109,17 @@ impl Builder {
         let Some(PartialNode { mut node, children, anchor, bytes_before }) = self.open.pop() else {
             return Ok(());
         };
+
         match &mut node.value {
             Value::List(items) => items.extend(children),
             Value::Map(entries) => entries.extend(paired(children)?),
             Value::Null | Value::Text(_) | Value::Plain(_) => {}
         }
+
         if let Some(anchor) = anchor {
             self.anchors.insert(anchor, (node.clone(), self.bytes - bytes_before));
         }
+
         self.open.last_mut().map_or(&mut self.documents, |parent| &mut parent.children).push(node);
         Ok(())
     }
@@ -156,6 +165,7 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
             entries.push((name, Node { location: key.location, ..value }));
         }
     }
+
     entries
         .extend(inherited.into_iter().filter(|(name, _)| lines.insert(name.clone(), 0).is_none()));
     Ok(entries)
@@ -163,6 +173,7 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
 
 fn name_fields(node: &mut Node, field: &str, depth: usize) -> Result {
     const FIELD_CHARS_MAX: usize = 200;
+
     node.location.field = field.trim_start_matches('.').chars().take(FIELD_CHARS_MAX).collect();
     let field = &node.location.field;
     match &mut node.value {

@@ -48,6 +48,7 @@ pub(crate) async fn prepare(
     for note in project.warnings.iter() {
         out.warning(note);
     }
+
     let mut done = BTreeSet::new();
     for wanted in project.builds.clone().iter().filter(|wanted| done.insert(wanted.image.clone())) {
         let image = ensure_image(client, wanted, policy, out)
@@ -58,6 +59,7 @@ pub(crate) async fn prepare(
             .filter_map(|workload| workload.spec.as_mut()?.template.as_mut());
         let containers =
             templates.flat_map(|one| one.init_containers.iter_mut().chain(&mut one.containers));
+
         for container in containers.filter(|container| container.image == wanted.image) {
             match &image {
                 // Pin the digest in the template, so that a new build triggers a rolling update.
@@ -67,9 +69,11 @@ pub(crate) async fn prepare(
             }
         }
     }
+
     if is_new {
         manifests.include_project_namespace();
     }
+
     Ok(())
 }
 
@@ -92,6 +96,7 @@ async fn check_external(
     } else {
         String::new()
     };
+
     let mut problems = Vec::new();
     for wanted in &project.external {
         let kind = wanted.kind().to_lowercase();
@@ -107,6 +112,7 @@ async fn check_external(
             problems.push(ManifestProblem::in_compose(wanted.origin(""), &problem));
         }
     }
+
     if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
 }
 
@@ -152,6 +158,7 @@ pub(crate) async fn check_owner(
             Some(_) | None => {}
         }
     }
+
     if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
 }
 
@@ -164,6 +171,7 @@ async fn check_secrets(
         let Some(existing) = find(client, ObjectKind::of_secret(id.kind), &id.name).await? else {
             continue;
         };
+
         anyhow::ensure!(
             existing.as_secret().is_some_and(|secret| secret.project == project.name),
             "{id} already exists and does not belong to this project; choose another name with \
@@ -208,10 +216,12 @@ pub(crate) async fn delete_namespace(
     if name == namespace::DEFAULT || !client.find(name).await?.is_some_and(is_own) {
         return Ok(());
     }
+
     if let Some(left) = find_leftover(client, name).await? {
         out.note(format_args!("namespace/{name} is kept because it still has {left}"));
         return Ok(());
     }
+
     let target = ObjectSelection { kind: ObjectKind::Namespace, names: vec![name.clone()] };
     match delete_quietly(
         client,
@@ -226,6 +236,7 @@ pub(crate) async fn delete_namespace(
         }
         deleted => deleted?,
     }
+
     let done = if client.find::<Namespace>(name).await?.is_some() {
         "is being deleted"
     } else {
@@ -270,6 +281,7 @@ pub(crate) async fn wait_for_dependencies(
                 wait_until_ready(client, vec![WaitGoal::ready_once(other)], out).await
             }
         };
+
         match met {
             Err(error) if !need.required => out.warning(format_args!(
                 "starting workload/{name} although an optional dependency failed: {error:#}"
@@ -283,6 +295,7 @@ pub(crate) async fn wait_for_dependencies(
             })?,
         }
     }
+
     Ok(())
 }
 
@@ -325,10 +338,12 @@ async fn ensure_image(
     if known.is_some() && policy != BuildPolicy::Always && !wanted.always {
         return Ok(known);
     }
+
     if policy == BuildPolicy::Never {
         out.note(format_args!("image/{name} would be built"));
         return Ok(known);
     }
+
     out.note(format_args!("building image/{name}"));
     let inline = wanted
         .inline
@@ -336,6 +351,7 @@ async fn ensure_image(
         .map(temporary_file)
         .transpose()
         .context("failed to write the inline Dockerfile")?;
+
     let options = BuildOptions {
         context: wanted.context.clone(),
         dockerfile: inline
@@ -347,6 +363,7 @@ async fn ensure_image(
         name,
         options: Vec::new(),
     };
+
     build(client, &options, out).await.map(Some)
 }
 

@@ -51,6 +51,7 @@ pub(super) async fn plan(
     let mut workloads =
         manifests.workloads().cloned().map(check_workload).collect::<Result<Vec<_>, _>>()?;
     workloads.retain(|workload| workload.name.namespace() == project);
+
     let wanted: Vec<Mounts<'_>> = workloads
         .iter()
         .map(|one| {
@@ -60,6 +61,7 @@ pub(super) async fn plan(
             )
         })
         .collect();
+
     let existing = client.list::<Volume>(&Selection::default().in_namespace(project)).await?;
     let handovers = plan_handovers(project, &wanted, &existing)?;
     for VolumeHandover { from, to, .. } in &handovers {
@@ -67,6 +69,7 @@ pub(super) async fn plan(
             "volume/{from} will be reassigned to {to}; both workloads will be stopped first"
         ));
     }
+
     for CheckedWorkload { name: workload, spec, .. } in &workloads {
         for wanted in spec.template.volumes() {
             let name =
@@ -82,6 +85,7 @@ pub(super) async fn plan(
             }
         }
     }
+
     Ok(handovers)
 }
 
@@ -97,6 +101,7 @@ fn plan_handovers(
             id.task.workload == *workload && names.contains(&id.name.as_str())
         })
     };
+
     // The namespace may also hold volumes of the user's own workloads.
     let is_stranded =
         |(id, volume): &&(VolumeId, &Volume)| volume.project == project && !is_mounted(id);
@@ -107,11 +112,13 @@ fn plan_handovers(
         else {
             continue;
         };
+
         let task = TaskId { workload: workload.clone(), slot: from.task.slot };
         let to = VolumeId { task, name: from.name.clone() };
         if all.iter().any(|(id, _)| *id == to) {
             continue;
         }
+
         if let Some(other) = handovers.iter().find(|other| other.to == to) {
             bail!(
                 "the project has two volumes named {}: {} and {from}; choose one with `clusterctl \
@@ -120,6 +127,7 @@ fn plan_handovers(
                 other.from
             );
         }
+
         let own = all
             .iter()
             .find(|(id, _)| id.task == to.task && !id.is_detached())
@@ -131,6 +139,7 @@ fn plan_handovers(
         let node = own.or(chosen).unwrap_or(&volume.node).to_owned();
         handovers.push(VolumeHandover { from: from.clone(), to, node });
     }
+
     Ok(handovers)
 }
 
@@ -149,11 +158,13 @@ pub(super) async fn perform(
     if involved.is_empty() {
         return Ok(());
     }
+
     let workloads = client.list::<Workload>(&Selection::any_of("name", &involved)).await?;
     let target = ObjectSelection {
         kind: ObjectKind::Workload,
         names: workloads.iter().map(|workload| workload.name().into()).collect(),
     };
+
     if !target.names.is_empty() {
         deletion::delete_quietly(client, &target, deletion::DeleteOptions::default()).await?;
         with_timeout(client, "waiting for the tasks to stop", out, async |out| {
@@ -161,6 +172,7 @@ pub(super) async fn perform(
         })
         .await?;
     }
+
     for handover in handovers {
         hand_over(client, handover, out).await.with_context(|| {
             format!(
@@ -170,6 +182,7 @@ pub(super) async fn perform(
             )
         })?;
     }
+
     Ok(())
 }
 
@@ -205,6 +218,7 @@ mod tests {
                 ..Volume::named(qualify(name, "shop"))
             }
         };
+
         let full = |workload| qualify(workload, "shop").parse().unwrap();
         let wanted: Vec<Mounts<'_>> =
             wanted.iter().map(|(workload, names)| (full(workload), names.to_vec())).collect();
@@ -222,6 +236,7 @@ mod tests {
         let renamed =
             check(&[("web", &["up"])], &["app-0/up@n1", "app-0/up.1@n2", "blog-0/up@n2!"]);
         assert_eq!(renamed.unwrap(), ["app-0/up web-0/up@n1"]);
+
         let joined = check(&[("db", &["data", "up"])], &["app-0/up@n1", "db-0/data@n2"]);
         assert_eq!(joined.unwrap(), ["app-0/up db-0/up@n2"]);
         let joined_and_renamed =

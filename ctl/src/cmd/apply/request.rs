@@ -83,10 +83,12 @@ async fn follow(
         let Some(PullProgress { image, progress, note }) = response.pull else {
             return Ok(response.results.into_iter().filter_map(|one| one.result).collect());
         };
+
         match progress {
             Some(progress) => line.update(&format!("pulling {image}"), progress, out),
             None => line.note(&format!("pulling {image}"), &note, out),
         }
+
         next = responses.message().await.map_err(CallError::from)?;
     }
 }

@@ -74,6 +74,7 @@ mod tests {
                 "{pieces:?}"
             );
         }
+
         assert!(
             ["", "ctrl-", "ctrl-1", "a,,b", "esc"]
                 .iter()

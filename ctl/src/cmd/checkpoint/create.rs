@@ -79,8 +79,10 @@ pub(super) async fn run(
         } else {
             show(started, args.output, out)?;
         }
+
         return Ok(ExitCode::SUCCESS);
     }
+
     follow(args, &started, client, out).await
 }
 
@@ -111,6 +113,7 @@ async fn follow(
     let over = with_timeout(client, &what, out, async |out| {
         wait_until_finished(client, started, out).await
     });
+
     let Some(ended) = unless_interrupted(over).await? else {
         out.note(format_args!(
             "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint \
@@ -119,12 +122,14 @@ async fn follow(
         ));
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
+
     let failed = ended.phase() == CheckpointPhase::Failed;
     if args.output.is_human_readable() {
         summary(out, &ended)?
     } else {
         show(ended, args.output, out)?
     }
+
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
@@ -171,16 +176,19 @@ fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
         }
         return Ok(());
     }
+
     out.line(format_args!(
         "checkpoint/{name} ready: {task} on {node}, {}",
         checkpoint_stats(checkpoint)
     ))?;
+
     if !checkpoint.leave_running {
         out.note(format_args!(
             "{task} is stopped; to resume it, run `clusterctl checkpoint restore {}`",
             explicit(&name)
         ));
     }
+
     Ok(())
 }
 

@@ -37,6 +37,7 @@ pub(super) async fn export(
         Path::to_path_buf,
     );
     anyhow::ensure!(!path.is_dir(), "{} is a directory; specify a file", path.display());
+
     let request = || ExportCheckpointRequest { name: name.to_owned() };
     let open = async |channel| {
         CheckpointServiceClient::new(channel)
@@ -44,6 +45,7 @@ pub(super) async fn export(
             .export_checkpoint(request())
             .await
     };
+
     // No timeout: the node may have to assemble the file first.
     let chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
     let saved = download::save(chunks, &path, out)
@@ -51,6 +53,7 @@ pub(super) async fn export(
         .with_context(|| format!("failed to export checkpoint/{name}"))?;
     let Some(size) = saved else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
     out.line(format_args!("checkpoint/{name} exported: {}, {}", path.display(), bytes(size)))?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -76,6 +79,7 @@ pub(super) async fn import(
     if !format.is_human_readable() {
         return show(checkpoint, format, out);
     }
+
     let size = bytes(checkpoint.file.as_ref().map_or(0, |file| file.size_bytes));
     let task = checkpoint.subject.as_ref().map(|subject| subject.task.as_str()).unwrap_or_default();
     Ok(out.line(format_args!("checkpoint/{} imported: task {task}, {size}", checkpoint.name()))?)

@@ -82,12 +82,14 @@ pub(super) async fn run(args: &Args, context: Option<&str>, out: &mut Printer) -
             machine.check_cluster(None)?;
             check_not_listed(&machine).await?;
         }
+
         machine.prepare(&args.install, out).await?;
         match &args.machine {
             Some(destination) => over_ssh(args, (&machine, destination), context, out).await,
             None => on_this_machine(args, &machine, out).await,
         }
     };
+
     resumable(steps, out).await
 }
 
@@ -104,6 +106,7 @@ async fn check_not_listed(machine: &Machine) -> Result<()> {
              again with `clusterctl node add --name NAME`, or delete that context"
         );
     }
+
     Ok(())
 }
 
@@ -119,6 +122,7 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
             "the scheduler at {address} is ready for `clusterctl backup restore FILE`"
         ))?);
     }
+
     setup.check_node().await?;
     let new = machine
         .scheduler
@@ -126,9 +130,11 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
         .then(|| anyhow::Ok((FIRST_SCHEDULER.parse()?, ClusterKey::generate()?)))
         .transpose()?;
     step(out, "starting the scheduler".into(), setup.start_scheduler(new)).await?;
+
     let client = &Client::with_sockets(&[SCHEDULER_SOCKET.into()])?;
     let cluster_id = bootstrap(machine, client).await?;
     machine.check_cluster(Some(&cluster_id))?;
+
     let join = async |token: String| setup.join(&token.parse()?).await.map(drop);
     let token = args.labels.request(JoinTokenKind::Node, Some(setup.name.as_str()));
     step(out, "starting the node".into(), with_token(client, token, join)).await?;
@@ -138,13 +144,16 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
         wait_until_ready(setup.name.as_str(), client),
     )
     .await?;
+
     if args.print_context {
         return out.yaml(&admin_context(client).await?);
     }
+
     out.line(format_args!(
         "cluster {cluster_id} is ready; add machines with `clusterctl node add root@HOST`"
     ))?;
     out.note("A restore needs the cluster key. Save `clusterctl cluster key` on another machine");
+
     Ok(())
 }
 
@@ -186,20 +195,24 @@ async fn over_ssh(
     let mut settings = args.settings.clone();
     settings.address =
         settings.address.or(machine.ssh_address.filter(|_| machine.scheduler.is_none()));
+
     let mut command =
         ["cluster", "init", "--print-context", "--skip-checks"].map(String::from).to_vec();
     command.extend(args.labels.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
     command.extend(settings.to_flags());
+
     let output =
         step(out, format!("creating the cluster on {machine}"), machine.clusterctl(&command, ""))
             .await?;
     let printed = ClientConfig::parse(&output).ok().and_then(|file| file.get(file.current()).ok());
+
     // The machine doesn't get to name files on this one.
     let ClusterContext { servers, token, ca, .. } =
         printed.context("the machine has printed no context")?;
     let mut context = ClusterContext { servers, token, ca, ..Default::default() };
     let reached = reach(&mut context, destination).await;
     let name = save_context(context, name, reached.is_ok())?;
+
     let client = reached.with_context(|| {
         format!(
             "the cluster is ready, and context/{name} was saved, but this machine can't reach the \
@@ -208,6 +221,7 @@ async fn over_ssh(
     })?;
     let cluster_id = cluster_status::status(&client).await?.cluster_id;
     out.line(format_args!("cluster {cluster_id} is ready; switched to context/{name}"))?;
+
     key::save_copy(&cluster_id, &client, out).await
 }
 
@@ -218,15 +232,18 @@ async fn reach(context: &mut ClusterContext, destination: &str) -> Result<Client
         Ok(client) => return Ok(client),
         Err(error) => error,
     };
+
     let host = destination
         .trim_start_matches("ssh://")
         .rsplit('@')
         .next()
         .and_then(|host| host.split(':').next());
+
     let port = context.servers.first().and_then(|server| server.rsplit(':').next());
     let servers = vec![format!("{}:{}", host.unwrap_or_default(), port.unwrap_or_default())];
     let client = probe(context, servers.clone()).await.map_err(|_| error)?;
     context.servers = servers;
+
     Ok(client)
 }
 
@@ -243,6 +260,7 @@ async fn probe(context: &ClusterContext, server: Vec<String>) -> Result<Client> 
     };
     let client = connection.client()?;
     cluster_status::status(&client).await?;
+
     Ok(client)
 }
 

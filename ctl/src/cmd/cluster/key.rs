@@ -81,6 +81,7 @@ pub(super) async fn issue(
         "user/{name} may not use certificates; run `clusterctl user set {name} \
          --allow-certificate`"
     );
+
     let subject = CertificateSubject::new(Peer::User(args.user.clone()), args.ttl);
     fetch(client).await?.credentials(&subject)?.save(&CertificateFiles::in_dir(&args.dir))?;
     out.line(format_args!(
@@ -88,6 +89,7 @@ pub(super) async fn issue(
         args.dir.display(),
         args.user
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -102,9 +104,11 @@ pub(super) async fn rotate(
     if let Some(down) = schedulers.iter().find(|one| !one.reachable && key_rotation.is_empty()) {
         bail!("a rotation needs all schedulers; start or remove scheduler {}", down.id);
     }
+
     let started = client
         .call(async |channel| TrustServiceClient::new(channel).rotate_cluster_key(request).await)
         .await?;
+
     // The same scheduler responds, which has the new key. Backups use it from now on.
     save_copy(&cluster_id, client, out).await?;
     let mut config = ClientConfig::load()?;
@@ -115,6 +119,7 @@ pub(super) async fn rotate(
     if stale.map(|context| context.ca = Some(started.ca_certificate.clone())).count() > 0 {
         config.save()?;
     }
+
     if !args.wait.is_enabled() {
         out.line(format_args!(
             "rotating to cluster key {}; `clusterctl cluster status` shows the progress",
@@ -122,6 +127,7 @@ pub(super) async fn rotate(
         ))?;
         return Ok(ExitCode::SUCCESS);
     }
+
     with_timeout(client, "waiting for the rotation", out, async |out| {
         wait(started.number, client, out).await
     })
@@ -131,6 +137,7 @@ pub(super) async fn rotate(
         "Client certificates and join tokens must be issued again. Other users' contexts work, \
          but also trust the old key",
     );
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -206,9 +213,11 @@ mod tests {
         let second = first.rotated().unwrap();
         replace_predecessor(path, &first).unwrap();
         replace_predecessor(path, &second).unwrap();
+
         for other in [first.rotated().unwrap(), first, ClusterKey::generate().unwrap()] {
             replace_predecessor(path, &other).unwrap_err();
         }
+
         assert_eq!(ClusterKey::load(path).unwrap().text(), second.text());
     }
 }

@@ -194,15 +194,18 @@ pub(super) async fn control(
             }
         }
     };
+
     let maintenance = match client.call(call).await {
         Err(error) if error.code() == Some(tonic::Code::NotFound) => {
             bail!("there has been no maintenance; start one with `clusterctl cluster reboot`")
         }
         found => found?,
     };
+
     if matches!(args.action, Action::Follow | Action::Resume) && args.wait.is_enabled() {
         return follow(client, args.output, out).await;
     }
+
     print(&maintenance, args.output, out).map(|()| ExitCode::SUCCESS)
 }
 
@@ -227,6 +230,7 @@ async fn start(
         request_id: request_id(),
         ..what
     };
+
     let send = async |validate_only| {
         let request = StartMaintenanceRequest { validate_only, ..request.clone() };
         client
@@ -237,11 +241,13 @@ async fn start(
     };
     let plan = send(true).await?;
     let is_blocked = plan.machines.iter().any(|machine| !machine.blocker.is_empty());
+
     match args.output {
         ReportFormat::Table => out.bytes(table(&plan).as_bytes())?,
         ReportFormat::Json if args.dry_run || is_blocked => print(&plan, args.output, out)?,
         ReportFormat::Json => {}
     }
+
     for machine in plan.machines.iter().filter(|machine| !machine.stopped_tasks.is_empty()) {
         out.note(format_args!(
             "stopped during the turn of {}: {}",
@@ -249,23 +255,27 @@ async fn start(
             machine.stopped_tasks.join(", ")
         ));
     }
+
     for id in &plan.skipped_schedulers {
         out.note(format_args!(
             "scheduler {id} is on a machine without a node agent, which is left alone"
         ));
     }
+
     if is_blocked {
         bail!("nothing was changed, because not every machine can go down");
     }
     if args.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
+
     let started = send(false).await?;
     match (args.wait.is_enabled(), args.output) {
         (true, _) => return follow(client, args.output, out).await,
         (false, ReportFormat::Json) => print(&started, args.output, out)?,
         (false, ReportFormat::Table) => out.note(GOES_ON),
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -283,6 +293,7 @@ async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Res
     if matches!(format, ReportFormat::Json) {
         print(&ended, format, out)?;
     }
+
     let done =
         ended.machines.iter().filter(|machine| machine.step() == MaintenanceStep::Done).count();
     let all = ended.machines.len();
@@ -299,6 +310,7 @@ async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Res
             printable(&ended.message, "\n")
         ),
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -311,6 +323,7 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
                 .get_maintenance(wire::GetMaintenanceRequest {})
                 .await
         };
+
         match client.call(call).await {
             Ok(now) if now.phase() != MaintenancePhase::Running => return Ok(now),
             Ok(now) => {
@@ -319,6 +332,7 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
                     .iter()
                     .enumerate()
                     .find(|(_, machine)| machine.step() != MaintenanceStep::Done);
+
                 let step = current.map(|(i, machine)| {
                     format!(
                         "[{}/{}] {}: {}",
@@ -332,6 +346,7 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
                     waiting.print_above(out, &step);
                     shown = Some(step);
                 }
+
                 waiting.set_message_quietly(out, printable(&now.message, ""));
             }
             // The only scheduler that this client knows may be rebooting.
@@ -341,6 +356,7 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
             Err(error) if error.code() == Some(tonic::Code::Unavailable) => {}
             Err(error) => return Err(error.into()),
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -349,12 +365,14 @@ fn print(maintenance: &Maintenance, format: ReportFormat, out: &mut Printer) -> 
     if matches!(format, ReportFormat::Json) {
         return out.json(&Json::of(maintenance));
     }
+
     let separator = if maintenance.message.is_empty() { "" } else { ": " };
     out.line(format_args!(
         "{}{separator}{}",
         title(enum_name::of(maintenance.phase())),
         printable(&maintenance.message, "\n")
     ))?;
+
     Ok(out.bytes(table(maintenance).as_bytes())?)
 }
 
@@ -365,9 +383,11 @@ fn table(maintenance: &Maintenance) -> String {
         } else {
             format!("Blocked: {}", machine.blocker)
         };
+
         let scheduler =
             if machine.scheduler == 0 { "-".into() } else { machine.scheduler.to_string() };
         vec![machine.node.clone(), machine.tasks.to_string(), scheduler, step]
     };
+
     plain(&["NODE", "TASKS", "SCHEDULER", "STEP"], maintenance.machines.iter().map(row).collect())
 }

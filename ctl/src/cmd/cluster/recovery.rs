@@ -82,6 +82,7 @@ pub(super) async fn recover(
         .call(async |channel| ClusterServiceClient::new(channel).recover_cluster(request).await)
         .await?;
     let id = done.id;
+
     let removed = list(&done.removed_schedulers);
     if !args.yes {
         out.line(format_args!(
@@ -93,6 +94,7 @@ pub(super) async fn recover(
         );
         return Ok(ExitCode::FAILURE);
     }
+
     out.line(format_args!("scheduler/{id} is the only scheduler; removed: {removed}"))?;
     show_next_step(&survivor, out).await
 }
@@ -115,6 +117,7 @@ pub(super) async fn resume(
     if !args.yes && args.confirm.is_none() {
         return preview(client, args.output, out).await.map(|()| ExitCode::FAILURE);
     }
+
     let ignore_missing_nodes = args.ignore_missing_nodes;
     let etag = args.confirm.map(|code| code.to_string()).unwrap_or_default();
     let done = call(
@@ -128,9 +131,11 @@ pub(super) async fn resume(
     )
     .await?;
     show(&done, args.output, out)?;
+
     if args.output.is_human_readable() {
         out.line(format_args!("cluster resumed as generation {}", done.generation))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -143,6 +148,7 @@ async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::
     };
     let planned = call(client, request).await?;
     show(&planned, format, out)?;
+
     let confirm = format!("clusterctl cluster resume --confirm {}", planned.etag);
     if planned.missing_nodes.is_empty() {
         out.note(format_args!("The cluster is on hold. To adopt this, run `{confirm}`"));
@@ -154,6 +160,7 @@ async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::
              --ignore-missing-nodes`"
         ));
     }
+
     Ok(())
 }
 
@@ -169,12 +176,15 @@ async fn wait_for_reports(client: &Client, out: &mut Printer) -> anyhow::Result<
         else {
             break;
         };
+
         waiting.set_message(
             out,
             format!("waiting for the reports of {} nodes", hold.missing_nodes.len()),
         );
+
         tokio::time::sleep(REPORT_POLL_INTERVAL).await;
     }
+
     Ok(())
 }
 

@@ -32,6 +32,7 @@ impl BundleArchive {
         if to.symlink_metadata().is_ok() {
             return already_exists(to);
         }
+
         // `tempfile` creates files with mode 0600.
         let dir = to.with_file_name(".");
         let prefix = format!(".{top}-");
@@ -102,10 +103,12 @@ mod tests {
         let mut archive = BundleArchive::create(&to, "a", 1).unwrap();
         archive.add("logs/x.log", b"one\n").unwrap();
         assert!(!to.exists() && names(dir.path()).len() == 1);
+
         let size = archive.finish().unwrap();
         let data = fs::metadata(&to).unwrap();
         assert_eq!((data.len(), data.permissions().mode() & 0o777), (size, 0o600));
         assert_eq!(names(dir.path()), ["a.tar.gz"]);
+
         let gzip = flate2::read::GzDecoder::new(File::open(&to).unwrap());
         let mut unpacked = tar::Archive::new(gzip);
         let paths: Vec<_> = unpacked
@@ -134,6 +137,7 @@ mod tests {
         for error in [late.finish().err(), BundleArchive::create(&to, "a", 1).err()] {
             assert!(error.unwrap().to_string().contains("already exists"));
         }
+
         assert_eq!(
             (fs::read(&to).unwrap().as_slice(), names(dir.path()).len()),
             (b"theirs".as_slice(), 1)

@@ -112,9 +112,11 @@ impl<'a> BundleCollector<'a> {
                 self.version(None)?;
             }
         }
+
         if let Some(dir) = connection.local_dir() {
             self.daemons(&dir)?;
         }
+
         self.finish()
     }
 
@@ -150,6 +152,7 @@ impl<'a> BundleCollector<'a> {
         self.add_status(status.as_ref())?;
         self.add_lists()?;
         self.describe()?;
+
         if logs { self.task_logs(&clients.normal).await } else { Ok(()) }
     }
 
@@ -216,10 +219,12 @@ impl<'a> BundleCollector<'a> {
                 texts.push((name, render::describe(object, &self.parts_of(object), unix_ms())?));
             }
         }
+
         self.parts.descriptions = texts.len();
         for (name, text) in texts {
             self.add(&name, text.as_bytes())?;
         }
+
         if too_many > 0 {
             self.record_missing(
                 "describe/",
@@ -228,6 +233,7 @@ impl<'a> BundleCollector<'a> {
                 ),
             );
         }
+
         Ok(())
     }
 
@@ -245,6 +251,7 @@ impl<'a> BundleCollector<'a> {
             );
             return Ok(());
         }
+
         let tasks = self.list(ObjectKind::Task).unwrap_or_default().to_vec();
         let (chosen, left_out) = tasks_to_log(&tasks);
         if left_out > 0 {
@@ -253,6 +260,7 @@ impl<'a> BundleCollector<'a> {
                 format_args!("skipped the logs of {left_out} tasks (limit: {MAX_TASK_LOGS} tasks)"),
             );
         }
+
         logs::collect(self, client, &chosen).await
     }
 
@@ -265,6 +273,7 @@ impl<'a> BundleCollector<'a> {
                 return Ok(());
             }
         };
+
         if !logs.is_empty() && self.list(ObjectKind::Workload).is_none() {
             self.record_missing(
                 "daemons/",
@@ -272,6 +281,7 @@ impl<'a> BundleCollector<'a> {
                  contain none",
             );
         }
+
         for (name, path) in logs {
             self.show_progress(format_args!("reading the log of {name}"));
             match tail::read_tail(&path, DAEMON_LOG_BYTES)
@@ -286,6 +296,7 @@ impl<'a> BundleCollector<'a> {
                     .record_missing(format_args!("daemons/{name}.log"), format_args!("{error:#}")),
             }
         }
+
         Ok(())
     }
 

@@ -62,6 +62,7 @@ impl Redactor {
                 rest = after;
             }
         }
+
         clean
     }
 
@@ -158,6 +159,7 @@ mod tests {
             value: (*value).into(),
             ..Default::default()
         });
+
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
         let container = wire::Container { env: env.collect(), args, ..Default::default() };
         let template = wire::Template { containers: vec![container], ..Default::default() };
@@ -177,6 +179,7 @@ mod tests {
         ];
         let objects = [workload("web", &env, &[]), workload("shop-db", &[], &[])];
         let secrets = Redactor::from_objects(objects.iter());
+
         for (text, clean) in [
             ("", ""),
             ("hunter2", "<redacted>"),
@@ -190,6 +193,7 @@ mod tests {
         ] {
             assert_eq!(secrets.redact_text(text), clean, "{text}");
         }
+
         assert_eq!(secrets.redact(b"\xffhunter2\xfe"), b"\xff<redacted>\xfe");
     }
 
@@ -220,17 +224,20 @@ mod tests {
         let conditions = vec![wire::Condition { message: text(), ..Default::default() }];
         let failure = Some(wire::TaskFailure { last_logs: text(), ..Default::default() });
         let revisions = vec![wire::Revision { failure, ..Default::default() }];
+
         let status = wire::WorkloadStatus {
             conditions: conditions.clone(),
             revisions,
             ..Default::default()
         };
+
         let objects = [
             Object::Workload(wire::Workload { status: Some(status), ..Default::default() }),
             Object::Task(wire::Task { message: text(), conditions, ..Default::default() }),
             Object::Migration(wire::Migration { failure: text(), ..Default::default() }),
             Object::Event(wire::Event { message: text(), ..Default::default() }),
         ];
+
         for mut object in objects {
             secrets.redact_object(&mut object);
             let shown = format!("{object:?}");

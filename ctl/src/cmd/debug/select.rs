@@ -89,6 +89,7 @@ mod tests {
                 ..Default::default()
             })
         };
+
         let all = [
             migration("m-1", MigrationPhase::Aborted),
             migration("m-2", MigrationPhase::Cleaned),
@@ -96,6 +97,7 @@ mod tests {
             migration("m-4", MigrationPhase::Aborted),
         ];
         assert_eq!(names(&objects_to_describe(&all)), "m-4 m-1 m-3");
+
         let many: Vec<Object> = (0..MAX_DESCRIBED_PER_KIND + 7)
             .map(|n| migration(&format!("m-{n}"), MigrationPhase::Aborted))
             .collect();

@@ -28,6 +28,7 @@ impl LogTail {
         line.drain(..over);
         self.bytes += line.len();
         self.lines.push_back(line);
+
         while self.bytes > self.max_bytes
             && let Some(first) = self.lines.pop_front()
         {
@@ -52,6 +53,7 @@ pub(super) fn read_tail(path: &Path, max_bytes: u64) -> std::io::Result<Vec<u8>>
     let mut file = File::open(path)?;
     let start = file.metadata()?.len().saturating_sub(max_bytes);
     file.seek(SeekFrom::Start(start))?;
+
     let mut end = Vec::new();
     // The file may grow during the read.
     file.take(max_bytes).read_to_end(&mut end)?;
@@ -61,6 +63,7 @@ pub(super) fn read_tail(path: &Path, max_bytes: u64) -> std::io::Result<Vec<u8>>
     };
     let mut text = truncation_notice(start + broken as u64);
     text.extend_from_slice(&end[broken..]);
+
     Ok(text)
 }
 
@@ -97,6 +100,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.log");
         std::fs::write(&path, "one\ntwo\nthree\n").unwrap();
+
         for (most, expected) in [
             (14, "one\ntwo\nthree\n"),
             (9, "[8 earlier bytes omitted]\nthree\n"),
@@ -104,6 +108,7 @@ mod tests {
         ] {
             assert_eq!(String::from_utf8(read_tail(&path, most).unwrap()).unwrap(), expected);
         }
+
         assert!(read_tail(&dir.path().join("missing"), 9).is_err());
     }
 }

@@ -38,6 +38,7 @@ impl ObjectFilter {
         if self.node.is_some() && target.kind != ObjectKind::Task {
             bail_usage!("--node applies only to tasks");
         }
+
         if target.kind == ObjectKind::Event {
             self.objects.extend(target.names.extract_if(.., |name| name.contains('/')));
             for object in &mut self.objects {
@@ -46,6 +47,7 @@ impl ObjectFilter {
         } else if !self.objects.is_empty() || self.since.is_some() || self.by.is_some() {
             bail_usage!("--for, --since and --by apply only to events");
         }
+
         Ok(self)
     }
 

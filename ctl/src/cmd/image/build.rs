@@ -87,6 +87,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         .canonicalize()
         .with_context(|| format!("failed to open build context {}", args.directory.display()))?;
     let directory = context.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+
     let wanted = BuildOptions {
         context,
         dockerfile: args.file.clone(),
@@ -107,6 +108,7 @@ pub(crate) async fn build(
 ) -> anyhow::Result<Image> {
     let dockerfile = build.find_dockerfile()?;
     let bases = export_base_images(client, &dockerfile, out).await?;
+
     // Track the image by ID: its name may resolve to a different image, for example during
     // concurrent builds.
     let id = AnonymousFile::new()?;
@@ -122,17 +124,20 @@ pub(crate) async fn build(
             archive.path().display()
         )
     }));
+
     // Disable the layer cache where it is unsafe: buildah fails if a base image has an incomplete
     // history, and buildah 1.28 returns a stale image if a changed ARG is used only by an ENV.
     let reuses_layers = build.args.is_empty() && bases.iter().all(|base| base.has_full_history);
     buildah.arg(format!("--layers={reuses_layers}"));
     buildah.args(&build.options).arg(std::path::absolute(&build.context)?);
+
     let status = buildah.stdin(Stdio::null()).stdout(std::io::stderr()).status().await;
     let status = status.context(
         "failed to run buildah, which is required to build images (on Debian: apt-get install \
          buildah)",
     )?;
     ensure!(status.success(), "failed to build image {}; see the buildah output above", build.name);
+
     let id =
         std::fs::read_to_string(id.path()).context("failed to read the ID of the built image")?;
     let archive = save_with_buildah(id.trim().trim_start_matches("sha256:")).await?;
@@ -157,6 +162,7 @@ pub(super) async fn send_local(
             Err(error) => failures.push_str(&format!("\n  {error:#}")),
         }
     }
+
     anyhow::bail!(
         "image {source} not found on this machine; to push to Docker Hub, use docker.io/USER/NAME \
          as the target{failures}"
@@ -182,6 +188,7 @@ async fn export_base_images(
             bases.push(BaseImage { name: name.into(), archive, has_full_history });
         }
     }
+
     Ok(bases)
 }
 
@@ -225,16 +232,19 @@ async fn save_with(program: &str, arguments: &[&str]) -> anyhow::Result<Anonymou
         .stdin(Stdio::null())
         .stdout(archive.0.try_clone()?)
         .stderr(Stdio::piped());
+
     let output = command
         .spawn()
         .with_context(|| format!("failed to run {program}"))?
         .wait_with_output()
         .await?;
+
     ensure!(
         output.status.success(),
         "{program} failed: {}",
         String::from_utf8_lossy(&output.stderr).trim()
     );
+
     Ok(archive)
 }
 

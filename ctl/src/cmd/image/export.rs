@@ -50,28 +50,33 @@ pub(super) async fn run(
                 "refusing to write an archive to a terminal; use -o FILE or redirect the output"
             );
         }
+
         return write(client, &args.reference, std::io::stdout(), out)
             .await
             .map(|_| ExitCode::SUCCESS);
     };
+
     let is_other = path.symlink_metadata().is_ok_and(|there| !there.is_file());
     anyhow::ensure!(
         !is_other,
         "{} is not a regular file; specify one, or omit -o to write to stdout",
         path.display()
     );
+
     let saved = download::to_file(path, async |file| {
         write(client, &args.reference, file.try_clone().await?.into_std().await, out).await
     });
     let Some(size) = unless_interrupted(saved).await? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
+
     out.line(format_args!(
         "image/{} exported: {}, {}",
         args.reference,
         path.display(),
         bytes(size)
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -90,11 +95,13 @@ pub(super) async fn write(
     };
     let mut chunks = client.call(open).await?;
     let mut progress = TransferProgress::new(out);
+
     while let Some(chunk) = next(&mut chunks).await? {
         to.write_all(&chunk.data)
             .and_then(|()| to.flush())
             .context("failed to write the image archive")?;
         progress.add(&chunk.data);
     }
+
     Ok(progress.bytes)
 }

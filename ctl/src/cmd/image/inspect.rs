@@ -54,6 +54,7 @@ pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Printer) -> 
         "manifest": manifest,
         "configuration": configuration,
     });
+
     match args.output {
         Format::Data(encoding) => out.data(encoding, &all),
         Format::Name => Ok(out.line(format_args!("image/{}", image.name()))?),
@@ -68,6 +69,7 @@ pub(super) async fn history(args: &Args, client: &Client, out: &mut Printer) -> 
     let cut = |text: &str, width| {
         if text.is_empty() { "-".into() } else { text.chars().take(width).collect() }
     };
+
     let row = |step: &HistoryEntry| {
         let layer = cut(step.layer.trim_start_matches("sha256:"), 12);
         vec![
@@ -77,6 +79,7 @@ pub(super) async fn history(args: &Args, client: &Client, out: &mut Printer) -> 
             cut(&step.created_by, width),
         ]
     };
+
     match args.output {
         Format::Data(encoding) => out.data(encoding, &json!({ "items": steps })),
         Format::Name => Ok(steps
@@ -98,6 +101,7 @@ impl ImageDetails {
             images.inspect_image(InspectImageRequest { name: reference.into() }).await
         };
         let response = client.call(ask).await?;
+
         Ok(ImageDetails {
             image: response.image.unwrap_or_default(),
             manifest: serde_json::from_str(&response.manifest)?,
@@ -120,12 +124,14 @@ impl ImageDetails {
             created_at: text(&entry["created"]),
             created_by: text(&entry["created_by"]),
         };
+
         let mut layers = items(&self.manifest["layers"]).iter().rev();
         let mut steps = Vec::new();
         for entry in items(&self.configuration["history"]).iter().rev() {
             let layer = if has_layer(entry) { layers.next() } else { None };
             steps.push(step(entry, layer.unwrap_or(&Value::Null)));
         }
+
         steps.extend(layers.map(|layer| step(&Value::Null, layer)));
         steps
     }
@@ -142,6 +148,7 @@ impl ImageDetails {
                 .collect::<Vec<_>>()
                 .join(", ")
         };
+
         fields(&[
             ("Reference", image.name().into()),
             ("Digest", image.digest.clone()),
@@ -190,12 +197,14 @@ mod tests {
             manifest: json!({ "layers": [{ "digest": "base" }, { "digest": "top" }] }),
             configuration: json!({ "history": [{ "created_by": "RUN" }, { "created_by": "CMD", "empty_layer": true }] }),
         };
+
         let steps: Vec<_> = documents
             .history()
             .iter()
             .map(|step| format!("{}:{}", step.created_by, step.layer))
             .collect();
         assert_eq!(steps, ["CMD:", "RUN:top", ":base"]);
+
         assert!(!documents.has_full_history());
     }
 }

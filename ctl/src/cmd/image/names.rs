@@ -21,6 +21,7 @@ pub(super) fn in_archive(path: &Path) -> io::Result<Vec<String>> {
     let file = File::open(path)?;
     let mut magic = [0; 4];
     file.read_exact_at(&mut magic, 0)?;
+
     match magic {
         [0x1f, 0x8b, ..] => in_entries(tar::Archive::new(MultiGzDecoder::new(file)).entries()?),
         [0x28, 0xb5, 0x2f, 0xfd] => {
@@ -78,11 +79,13 @@ mod tests {
             header.set_size(text.len() as u64);
             archive.append_data(&mut header, path, text.as_bytes()).unwrap();
         }
+
         let plain = archive.into_inner().unwrap();
         let mut gzip = Vec::new();
         flate2::read::GzEncoder::new(&plain[..], Default::default())
             .read_to_end(&mut gzip)
             .unwrap();
+
         for bytes in [zstd::encode_all(&plain[..], 1).unwrap(), gzip, plain] {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, bytes).unwrap();

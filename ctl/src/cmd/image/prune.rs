@@ -45,6 +45,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             validate_only,
             ..Default::default()
         };
+
         match client
             .call(async |channel| {
                 ImageServiceClient::new(channel).delete_image(request.clone()).await
@@ -62,10 +63,12 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             }
         }
     }
+
     if !found {
         out.note("No unused images found.");
     } else if !args.force && !args.dry_run {
         bail_usage!("no images were deleted; use --force to delete the images listed above");
     }
+
     Ok(())
 }

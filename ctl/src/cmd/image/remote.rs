@@ -123,6 +123,7 @@ pub(super) async fn push(
         let image = build::send_local(client, &args.source, target, out).await?;
         return report(out, vec![image], "pushed to the cluster", args.output);
     }
+
     let request = PushImageRequest { name: args.source.clone(), target: target.clone() };
     let what = format!("pushing {} from the cluster to {target}", args.source);
     let pushing = async |out: &mut Printer| {
@@ -158,6 +159,7 @@ pub(super) async fn search(
             found.iter().map(|one| vec![one.name.clone(), one.description.clone()]),
         )?,
     }
+
     Ok(())
 }
 

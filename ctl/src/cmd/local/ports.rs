@@ -56,6 +56,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
         last: AtomicUsize::new(0),
         ingress: Mutex::default(),
     });
+
     let mut open = BTreeMap::new();
     loop {
         // There is no scheduler socket yet while the cluster is starting.
@@ -93,6 +94,7 @@ async fn follow(
                 WatchEvent::Synced => {}
             },
         }
+
         let mut wanted: BTreeSet<u16> = published.values().flatten().copied().collect();
         wanted.extend(dialer.ingress().iter().flat_map(|_| INGRESS_PORTS));
         open.retain(|port, serving| {
@@ -102,6 +104,7 @@ async fn follow(
             }
             stays
         });
+
         for port in wanted {
             open.entry(port).or_insert_with(|| tokio::spawn(serve(port, dialer.clone())));
         }
@@ -130,6 +133,7 @@ async fn serve(port: u16, dialer: Arc<NodeDialer>) {
         }
         tokio::time::sleep(BIND_RETRY_INTERVAL).await;
     };
+
     eprintln!("forwarding localhost:{port} to the cluster");
     while let Ok((mut stream, _)) = listener.accept().await {
         let dialer = dialer.clone();
@@ -172,6 +176,7 @@ impl NodeDialer {
             return std::net::TcpStream::connect_timeout(&(address, port).into(), CONNECT_TIMEOUT)
                 .ok();
         }
+
         let count = self.nodes.len();
         let mut order = (0..count).map(|node| (self.last.load(Ordering::Relaxed) + node) % count);
         order.find_map(|node| {

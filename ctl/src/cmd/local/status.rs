@@ -33,11 +33,13 @@ pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Printer) ->
         .iter()
         .map(|(&member, state)| member_status(cluster.layout(), member, state))
         .collect();
+
     match format {
         Format::Data(encoding) => out.data(encoding, &lines)?,
         Format::Name => lines.iter().try_for_each(|line| out.line(&line.name))?,
         Format::Table | Format::Wide => table(&lines, out)?,
     }
+
     let healthy = states.values().all(|state| state.health.is_healthy() && state.is_connected);
     Ok(if healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -65,6 +67,7 @@ fn table(lines: &[MemberStatus], out: &mut Printer) -> Result<()> {
         "{:<13} {:<10} {:>8}  {:<18} {:<widest$}  LOG",
         "NAME", "HEALTH", "PID", "ADDRESS", "NETNS"
     ))?;
+
     for line in lines {
         let cut_off = !line.connected && line.pid.is_some();
         let health = if cut_off { "cut off" } else { line.health };
@@ -74,5 +77,6 @@ fn table(lines: &[MemberStatus], out: &mut Printer) -> Result<()> {
             "{name:<13} {health:<10} {pid:>8}  {address:<18} {netns:<widest$}  {log}"
         ))?;
     }
+
     Ok(())
 }

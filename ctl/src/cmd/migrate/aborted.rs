@@ -27,6 +27,7 @@ pub(super) async fn wait_until_released(
             && task.migration.is_empty()
             && !task.node_silent
     };
+
     while client.find::<Task>(&migration.task).await?.is_some_and(is_held) {
         waiting.set_message(
             out,
@@ -34,6 +35,7 @@ pub(super) async fn wait_until_released(
         );
         tokio::time::sleep(THAW_POLL_INTERVAL).await;
     }
+
     Ok(())
 }
 
@@ -45,6 +47,7 @@ pub(super) async fn describe_task_state(
     let Some(task) = client.find::<Task>(&migration.task).await? else {
         return Ok("was deleted".into());
     };
+
     let began_ms = migration.history.first().map_or(0, |time| time.at.ms());
     let is_same_run =
         task.epoch == migration.epoch && task.last_exit.is_none_or(|exit| exit.at.ms() < began_ms);

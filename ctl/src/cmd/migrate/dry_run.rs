@@ -43,12 +43,14 @@ pub(super) async fn run(
         let response = client.call_with(RetryPolicy::FailFast, Some(INSPECTION_TIMEOUT), ask).await;
         responses.push(response.map_err(with_flag_names)?);
     }
+
     let blocked = responses.iter().any(is_blocked);
     if args.group && !blocked {
         // Each task can migrate individually, but only the scheduler knows whether they can as a
         // group.
         create_group(args, tasks, target, client).await?;
     }
+
     match args.output {
         Format::Data(encoding) => {
             let views: Vec<_> =
@@ -62,6 +64,7 @@ pub(super) async fn run(
             responses.iter().try_for_each(|response| show(out, response))?
         }
     }
+
     Ok(if blocked { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
@@ -77,10 +80,12 @@ fn show(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Res
     if let Some(agreed) = &response.params {
         out.line(format_args!("  {}", format_params(agreed)))?;
     }
+
     let agreed = response.params.unwrap_or_default();
     for line in response.estimate.iter().flat_map(|estimate| costs(estimate, &agreed)) {
         out.line(format_args!("  {line}"))?;
     }
+
     let rows = response.findings.iter().map(|finding| {
         vec![enum_name::of(finding.severity()), finding.check.clone(), finding.message.clone()]
     });
@@ -88,6 +93,7 @@ fn show(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Res
     if !rows.is_empty() {
         out.table(&["SEVERITY", "CHECK", "FINDING"], rows)?;
     }
+
     Ok(())
 }
 
@@ -100,6 +106,7 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
         bytes(estimate.files_bytes)
     )];
     lines.extend(format_engine(estimate.engine(), &estimate.engine_reason));
+
     if estimate.bandwidth_bytes_per_second > 0 {
         let dirty = match estimate.dirty_bytes_per_second {
             0 => String::new(),
@@ -110,12 +117,14 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
             bytes(estimate.bandwidth_bytes_per_second)
         ));
     }
+
     if estimate.precopy.us() > 0 {
         lines.push(format!("pre-copy: about {}", micros(estimate.precopy.us())));
     }
     if estimate.freeze.us() > 0 {
         lines.push(format_freeze_estimate(estimate, params));
     }
+
     lines
 }
 
@@ -137,6 +146,7 @@ fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams
     } else {
         format!("plus the last dirty pages, within the {budget} budget")
     };
+
     format!("freeze time: about {}, {verdict}", micros(freeze_us))
 }
 
@@ -154,6 +164,7 @@ mod tests {
             max_downtime: from_ms(500),
             ..MigrationParams::default()
         };
+
         assert_eq!(
             format_freeze_estimate(
                 &MigrationEstimate { freeze: from_us(freeze_us), ..MigrationEstimate::default() },
@@ -181,11 +192,13 @@ mod tests {
             60_000,
             "freeze time: about 60.0 ms, plus the last dirty pages, within the 100ms budget",
         );
+
         with_precopy(
             400_000,
             "freeze time: about 400 ms, over the 100ms budget, which doesn't stop the migration \
              (see --max-downtime)",
         );
+
         with_precopy(
             900_000,
             "freeze time: about 900 ms, over the maxDowntime of 500ms, so the migration would \

@@ -39,6 +39,7 @@ pub(in crate::cmd) async fn wait_until_finished(
         Ok(ended)
     });
     let ended = unless_interrupted(over).await?;
+
     if ended.is_none() {
         for migration in started {
             let name = migration.name();
@@ -49,6 +50,7 @@ pub(in crate::cmd) async fn wait_until_finished(
             ));
         }
     }
+
     Ok(ended)
 }
 
@@ -87,6 +89,7 @@ async fn watch_progress(
             Err(_) if all(names, &last, is_finished) => break,
             Err(_) => continue,
         };
+
         match change {
             WatchEvent::Updated(migration) => {
                 phases.update(out, &migration);
@@ -100,6 +103,7 @@ async fn watch_progress(
             WatchEvent::Synced | WatchEvent::Restarted => {}
         }
     }
+
     let missing = |name| CallError::from(Status::not_found(format!("migration {name} not found")));
     let found = names.iter().map(|name| last.remove(*name).ok_or_else(|| missing(name)));
     Ok(found.collect::<Result<_, _>>()?)
@@ -134,6 +138,7 @@ async fn summary(
             }
         }
     }
+
     let Migration { task, source, target, failure, .. } = migration;
     let name = migration.name();
     match migration.phase() {
@@ -144,6 +149,7 @@ async fn summary(
                     "run `clusterctl describe migration {name}` to see the end of the CRIU log"
                 ));
             }
+
             let state = aborted::describe_task_state(client, migration).await?;
             out.line(format_args!("task/{task} {state}"))?;
             return Ok(());
@@ -155,10 +161,12 @@ async fn summary(
         }
         _ => {}
     }
+
     let frozen = match migration.freeze.us() {
         0 => String::new(),
         freeze_us => format!(" (frozen for {})", micros(freeze_us)),
     };
     out.line(format_args!("task/{task} migrated to {target}{frozen}"))?;
+
     Ok(())
 }

@@ -31,6 +31,7 @@ pub(super) async fn start_migrations(
         let migrations = create_group(args, tasks, target, client).await?;
         return Ok(StartedMigrations { migrations, refused: Vec::new() });
     }
+
     let mut started = StartedMigrations::default();
     for (at, task) in tasks.iter().enumerate() {
         match create(args, task, target, client).await {
@@ -46,6 +47,7 @@ pub(super) async fn start_migrations(
             }
         }
     }
+
     Ok(started)
 }
 
@@ -60,11 +62,13 @@ impl StartedMigrations {
         for (task, why) in &self.refused {
             out.warning(format_args!("cannot migrate {task}: {why}"));
         }
+
         let names: Vec<String> = self
             .migrations
             .iter()
             .map(|migration| format!("migration/{}", migration.name()))
             .collect();
+
         match (self.refused.is_empty(), names.is_empty()) {
             (true, _) => {}
             (false, true) => out.note("no migrations were started"),

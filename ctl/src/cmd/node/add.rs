@@ -78,11 +78,13 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     let client = &connection.client()?;
     let status = cluster_status::best_status(client).await?.1;
     ensure!(status.hold.is_none(), "the cluster is on hold; run `clusterctl cluster resume` first");
+
     let machine = Machine::open(Some(&args.machine), &args.ssh).await?;
     machine.check_cluster(Some(&status.cluster_id))?;
     if let Some(name) = &args.settings.name {
         check_volumes(name.as_str(), &machine, client).await?;
     }
+
     machine.prepare(&args.install, out).await?;
     let before = client.list::<Node>(&Selection::default()).await?;
     let token =
@@ -93,15 +95,18 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     let node =
         step(out, format!("waiting for node/{name}"), wait_until_ready(&name, client)).await?;
     out.line(format_args!("node/{name} is ready at {}", node.underlay_ip))?;
+
     let labels = &node.metadata().labels;
     if args.labels.labels.iter().any(|(key, value)| labels.get(key) != Some(value)) {
         out.warning(format_args!(
             "--label applies only to a new node; use `clusterctl label node {name}`"
         ));
     }
+
     if args.no_scheduler {
         return Ok(());
     }
+
     let former =
         before.iter().find(|old| old.name() == name).and_then(|old| scheduler_at(&status, old));
     let is_new = unix_ms().saturating_sub(node.metadata().created_at.ms()) < NEW_NODE_MS;
@@ -113,6 +118,7 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
              machine"
         ));
     }
+
     Ok(())
 }
 
@@ -163,6 +169,7 @@ async fn approve_address(
     while cluster_status::status(client).await?.unapproved_nodes.get(name) != Some(&claims) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     let started = Instant::now();
     while client.find::<Node>(name).await?.as_ref().is_some_and(is_ready) {
         ensure!(
@@ -172,6 +179,7 @@ async fn approve_address(
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     super::approve(client, ApproveNodeRequest { name: name.into(), claims, validate_only: false })
         .await
         .map(drop)
@@ -188,11 +196,13 @@ pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node
                  {name}`"
             );
         }
+
         match client.find::<Node>(name).await? {
             Some(node) if is_ready(&node) => return Ok(node),
             Some(_) | None => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
+
     bail!(
         "node/{name} has joined, but its agent doesn't connect; see `journalctl -u \
          dray-node-agent` on the machine"
@@ -215,15 +225,18 @@ async fn add_scheduler(
         out.line(format_args!("scheduler/{} is ready at {}", member.id, member.address))?;
         return scheduler::update_contexts(&status, connection, out);
     }
+
     if let Some(id) = own.filter(|id| status.removed_schedulers.contains(id)) {
         bail!(
             "{machine} has the data of scheduler {id}, which was removed; to make it a scheduler \
              again, run `clusterctl leave --only scheduler --yes` on it, and repeat this command"
         );
     }
+
     if let Some(gone) = former.filter(|_| own.is_none()) {
         scheduler::remove(gone.id, false, connection, out).await?;
     }
+
     let token = args.labels.request(JoinTokenKind::Scheduler, Some(node.name()));
     step(
         out,
@@ -231,6 +244,7 @@ async fn add_scheduler(
         join(&args.settings, machine, token, client),
     )
     .await?;
+
     let status = cluster_status::best_status(client).await?.1;
     let added = scheduler_at(&status, node)
         .or_else(|| status.schedulers.iter().find(|one| Some(one.id) == own));

@@ -63,15 +63,18 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     } else {
         client.find::<Node>(&name).await?
     };
+
     let machine = if args.no_ssh {
         None
     } else {
         Some(open(args, &name, node.as_ref(), &status.cluster_id).await?)
     };
+
     let scheduler = node.as_ref().and_then(|node| scheduler_at(&status, node)).map(|one| one.id);
     if let Some(id) = scheduler {
         scheduler::request_removal(id, true, client).await?;
     }
+
     if let Some(machine) =
         machine.as_ref().filter(|_| !args.force && !node.as_ref().is_some_and(is_ready))
     {
@@ -81,6 +84,7 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
              can migrate, or add --force"
         );
     }
+
     if let Some(node) = &node {
         evacuate(node, args, client, out).await?;
         if let Some(machine) = &machine {
@@ -89,9 +93,11 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         step(out, format!("removing node/{}", node.name()), delete(node.name(), client)).await?;
         out.line(format_args!("node/{} removed", node.name()))?;
     }
+
     if let Some(id) = scheduler {
         scheduler::remove(id, false, connection, out).await?;
     }
+
     match &machine {
         Some(machine) => {
             let is_member = |id: &u64| {
@@ -103,6 +109,7 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
                      remove {id}`, and repeat this with --host"
                 );
             }
+
             step(out, format!("erasing Dray from {machine}"), erase(machine, args.keep_packages))
                 .await?
         }
@@ -114,6 +121,7 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         }
         None => {}
     }
+
     Ok(())
 }
 
@@ -127,6 +135,7 @@ async fn open(args: &Args, name: &str, node: Option<&Node>, cluster_id: &str) ->
     let machine = machine.context(
         "failed to reach the machine; name it with --host, or add --no-ssh if it is gone",
     )?;
+
     ensure!(
         machine.cluster.as_deref() == Some(cluster_id)
             && machine.node_name() == Some(name)
@@ -134,6 +143,7 @@ async fn open(args: &Args, name: &str, node: Option<&Node>, cluster_id: &str) ->
         "{machine} isn't node {name} of this cluster; name its machine with --host, or add \
          --no-ssh if that is gone"
     );
+
     Ok(machine)
 }
 
@@ -147,6 +157,7 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
     if args.no_ssh || !is_ready(node) {
         return request_deletion(name, force, true, client).await;
     }
+
     let drained = drain::run(&drain::Args::of(name), client, out).await?;
     ensure!(
         drained != crate::cmd::EXIT_INTERRUPTED.into(),
@@ -156,6 +167,7 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
         force || drained == ExitCode::SUCCESS,
         "node/{name} wasn't removed; --force stops its remaining tasks"
     );
+
     let left = if force { Vec::new() } else { only_on(name, client).await? };
     ensure!(
         left.is_empty(),
@@ -163,6 +175,7 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
          `clusterctl volume move`, wait for the rest to be copied, or delete them",
         left.join(", ")
     );
+
     Ok(())
 }
 
@@ -175,6 +188,7 @@ async fn only_on(name: &str, client: &Client) -> Result<Vec<String>> {
     let volumes = client.list::<Volume>(all).await?.into_iter().filter(|one| one.node == name);
     let checkpoints =
         client.list::<Checkpoint>(all).await?.into_iter().filter(|one| is_last(&one.holders));
+
     let images = client.list::<Image>(all).await?.into_iter().filter(|one| is_last(&one.nodes));
     let volumes = volumes.map(|one| format!("volume/{}", one.name()));
     let checkpoints = checkpoints.map(|one| format!("checkpoint/{}", one.name()));
@@ -197,6 +211,7 @@ async fn delete(name: &str, client: &Client) -> Result<()> {
             if error.has_reason(Reason::NodeNotApproved) || error.has_reason(Reason::NotFound) => {}
         revoked => revoked?,
     }
+
     let is_gone =
         |node: Option<&Node>| node.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()));
     Ok(client.wait(name, is_gone).await?)

@@ -41,12 +41,15 @@ fn find(
                 .as_str()
                 .with_context(|| format!("the credential helper's response has no {name} field"))
         };
+
         ensure!(
             field("Username")? != "<token>",
             "identity tokens are not supported; log in with --username"
         );
+
         return Ok((field("Username")?.into(), field("Secret")?.into()));
     }
+
     let stored = config["auths"][key]["auth"]
         .as_str()
         .context("no credentials found; run `docker login` first")?;
@@ -57,6 +60,7 @@ fn find(
         !password.is_empty(),
         "the stored credentials have no password; log in with --username"
     );
+
     Ok((username.into(), password.into()))
 }
 
@@ -66,6 +70,7 @@ fn run_credential_helper(helper: &str, key: &str) -> Result<Value> {
     let mut command = Command::new(&program);
     let child = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
     let mut child = child.with_context(|| format!("failed to run {program}"))?;
+
     // Ignore write errors: if the helper exits early, its output is reported below.
     let _ = child.stdin.take().map(|mut input| input.write_all(key.as_bytes()));
     let output = child.wait_with_output()?;
@@ -92,11 +97,13 @@ mod tests {
                 .map(|(username, password)| format!("{username} {password}"))
                 .ok()
         };
+
         let mut config = json!({"credHelpers": {"ecr.example": "ecr"}, "auths": {DOCKER_HUB_KEY: {"auth": "YW5uOmE6Yg=="}}});
         assert_eq!(login(&config, "ecr.example").unwrap(), "ecr ecr.example");
         assert_eq!(login(&config, "docker.io").unwrap(), "ann a:b");
         assert_eq!(login(&config, "other.example"), None);
         config["credsStore"] = "pass".into();
+
         assert_eq!(login(&config, "docker.io").unwrap(), format!("pass {DOCKER_HUB_KEY}"));
     }
 }

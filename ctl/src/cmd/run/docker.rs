@@ -29,18 +29,22 @@ pub(super) fn environment(files: &[PathBuf], flags: &[String]) -> anyhow::Result
             .lines()
             .map(str::trim_start)
             .filter(|line| !line.is_empty() && !line.starts_with('#'));
+
         // As in Docker, quotes are part of the value, and a bare name that isn't set locally is
         // skipped.
         all.extend(lines.filter_map(|line| parse_env_var(line).ok()));
     }
+
     for flag in flags {
         all.push(parse_env_var(flag)?);
     }
+
     let mut unique: Vec<EnvVar> = Vec::new();
     for variable in all {
         unique.retain(|earlier| earlier.name != variable.name);
         unique.push(variable);
     }
+
     Ok(unique)
 }
 

@@ -38,17 +38,20 @@ impl Args {
         for argument in &self.from_file {
             pairs.extend(files(argument)?);
         }
+
         for literal in &self.from_literal {
             let (key, value) =
                 literal.split_once('=').context("invalid --from-literal: must be KEY=VALUE")?;
             pairs.push((key.to_owned(), value.into()));
         }
+
         if let Some(key) = &self.from_stdin {
             pairs.push((
                 key.clone(),
                 read_stdin(key).context("failed to read the value from stdin")?,
             ));
         }
+
         let mut entries = SecretEntries::new();
         for (key, value) in pairs {
             ensure!(
@@ -56,6 +59,7 @@ impl Args {
                 "duplicate key {key:?}; specify each key only once"
             );
         }
+
         Ok(entries)
     }
 }
@@ -111,9 +115,11 @@ fn prompt_hidden(prompt: &str) -> Result<Vec<u8>> {
     silent.control_chars[SpecialCharacterIndices::VEOL as usize] = CTRL_C;
     tcsetattr(stdin(), SetArg::TCSANOW, &silent)?;
     eprint!("{prompt}: ");
+
     let mut line = vec![0; MAX_TTY_LINE_BYTES];
     let length = stdin().read(&mut line);
     let unread = rustix::io::ioctl_fionread(stdin());
+
     // TCSAFLUSH discards any further pasted lines, so that they don't reach the shell.
     tcsetattr(stdin(), SetArg::TCSAFLUSH, &before)?;
     eprintln!();
@@ -123,6 +129,7 @@ fn prompt_hidden(prompt: &str) -> Result<Vec<u8>> {
         unread? == 0 && line.len() < MAX_TTY_LINE_BYTES,
         "terminal input must be a single short line; use a pipe or --from-file instead"
     );
+
     Ok(line)
 }
 

@@ -60,6 +60,7 @@ pub(super) async fn tasks(
     if let Some(name) = workload {
         object::get(client, ObjectKind::Workload, name).await?;
     }
+
     let mut all = fetch_task_usage(client, workload.unwrap_or_default(), None).await?;
     all.retain(|task| workload.is_some() || scope.contains(&task.task));
     match output {
@@ -69,6 +70,7 @@ pub(super) async fn tasks(
         ReportFormat::Table => out.bytes(task_table(&all, scope).as_bytes())?,
         ReportFormat::Json => out.json(&Json::of(&ListTaskUsageResponse { items: all }))?,
     }
+
     Ok(())
 }
 
@@ -83,6 +85,7 @@ pub(crate) async fn fetch_task_usage(
         workload: workload.into(),
         nodes: node.map(String::from).into_iter().collect(),
     };
+
     let list = async |channel| {
         BalancerServiceClient::new(channel)
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
@@ -91,6 +94,7 @@ pub(crate) async fn fetch_task_usage(
     };
     let mut all = client.call(list).await?.items;
     all.sort_by_key(|task| Reverse(task.usage.unwrap_or_default().cpu_millis));
+
     Ok(all)
 }
 
@@ -103,6 +107,7 @@ pub(crate) fn task_table(tasks: &[MeasuredTask], scope: Scope<'_>) -> String {
         let recommended = |requests: ResourceAmounts| {
             format!("cpu: {}m, memory: {}Mi", requests.cpu_millis, requests.memory_bytes >> 20)
         };
+
         let cells = vec![
             task.node.clone(),
             format!("{}{limited}", cpu_cores(usage.cpu_millis)),
@@ -114,8 +119,10 @@ pub(crate) fn task_table(tasks: &[MeasuredTask], scope: Scope<'_>) -> String {
                 .map_or("-".into(), |permille| format!("{}%", permille / 10)),
             task.recommended.map_or("-".into(), recommended),
         ];
+
         [scope.cells(&task.task), cells].concat()
     };
+
     table::plain(
         &[scope.column().as_slice(), &TASK_COLUMNS].concat(),
         tasks.iter().map(row).collect(),
@@ -128,6 +135,7 @@ fn node_row(node: &Node) -> Vec<String> {
         [node.used, node.reserved]
             .map(|part| part.map_or("-".into(), |part| share(of(&part), of(&capacity), text)))
     };
+
     [
         &[node.name().to_owned()][..],
         &cells(|amounts| amounts.cpu_millis, cpu_cores),

@@ -104,16 +104,19 @@ pub(super) async fn backup(
              docs/data.md)"
         );
     }
+
     // Select before opening the repository, so that a mistyped name doesn't create one.
     let mut groups = BackupGroup::select(&volumes(client).await?, &args.names).map_err(explain)?;
     groups.retain(|group| !args.all || dray_model::namespace::of(&group.name) == namespace);
     if groups.is_empty() {
         out.warning(format_args!("the namespace {namespace} has no volumes to back up"));
     }
+
     let repository = Repository::new(&args.repo);
     if repository.open(args.init).await.map_err(explain)? {
         out.note(format_args!("created repository {}", repository.name()));
     }
+
     let keep = RetentionPolicy { last: args.keep, within: args.keep_within };
     let mut code = ExitCode::SUCCESS;
     for group in &groups {
@@ -123,6 +126,7 @@ pub(super) async fn backup(
             .map(|name| format!("volume/{name}"))
             .collect::<Vec<_>>()
             .join(", ");
+
         match save(group, &repository, client, out).await {
             Ok(size) => {
                 out.line(format_args!("{names} backed up: {} read", bytes(size)))?;
@@ -135,6 +139,7 @@ pub(super) async fn backup(
             Err(error) => code = out.failure(&error.context(format!("failed to back up {names}"))),
         }
     }
+
     Ok(code)
 }
 
@@ -171,6 +176,7 @@ pub(super) async fn restore(
         );
         return Err(UsageError(message).into());
     }
+
     let repository = Repository::new(&args.repo);
     let snapshots = repository.snapshots().await.map_err(explain);
     let snapshots =
@@ -178,11 +184,13 @@ pub(super) async fn restore(
     let snapshot = select_backup(&args.name, args.snapshot.as_deref(), &snapshots, unix_ms())
         .map_err(explain)?;
     out.line(format_args!("restoring backup {}", snapshot.describe()))?;
+
     let (restic, data) = repository.download(snapshot)?;
     let task =
         args.name.split_once('/').filter(|_| snapshot.volumes().len() > 1).map(|(task, _)| task);
     let name = args.restore_as.as_deref().or(task).unwrap_or(&args.name);
     let sent = send(client, name, data).await;
+
     // If restic failed, the node received a truncated stream.
     let cause = restic.wait().await.err().map(|error| format!(" ({error})")).unwrap_or_default();
     let volumes = sent.with_context(|| {

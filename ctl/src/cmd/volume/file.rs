@@ -78,6 +78,7 @@ pub(super) fn print_imported(
     for volume in volumes {
         out.line(format_args!("volume/{} created on {}", volume.name(), volume.node))?;
     }
+
     let renamed = volumes.first().map(Volume::name).filter(|name| *name != requested);
     // A dot before the slash starts the namespace, and one after it the suffix.
     let unsuffixed =
@@ -92,6 +93,7 @@ pub(super) fn print_imported(
              and run `clusterctl volume attach {name} {wanted}`{others}"
         ));
     }
+
     Ok(())
 }
 
@@ -110,12 +112,14 @@ pub(super) async fn receive(
     };
     let mut chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
     let mut progress = TransferProgress::new(out);
+
     while let Some(chunk) =
         next(&mut chunks).await.with_context(|| format!("failed to export {name}"))?
     {
         to.write_all(&chunk.data).await.context("failed to write the volume data")?;
         progress.add(&chunk.data);
     }
+
     to.flush().await.context("failed to write the volume data")?;
     ensure!(progress.bytes > 0, "failed to export {name}: the scheduler sent no data");
     Ok(progress.bytes)
@@ -138,6 +142,7 @@ where
                 "the upload was interrupted; run the command again",
             ));
         }
+
         VolumeServiceClient::new(channel)
             .import_volume(messages(name.to_owned(), Arc::clone(&from)))
             .await
@@ -166,6 +171,7 @@ where
             Some((request(Message::Chunk(piece.into())), Some(reader)))
         }
     });
+
     stream::StreamExt::chain(
         stream::iter([request(Message::Start(ImportVolumeStart { name }))]),
         content,

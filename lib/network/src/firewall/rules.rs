@@ -84,6 +84,7 @@ fn floating_replies(node: &Node<'_>, rules: &FirewallRules) -> String {
             pairs.push(format!("{} : {address}", floating.task));
         }
     }
+
     if pairs.is_empty() {
         return String::new();
     }
@@ -134,6 +135,7 @@ fn probes(node: &Node<'_>) -> String {
 "#
         )
     });
+
     format!(
         "table ip dray {{\n    set probed {{ type ipv4_addr; flags dynamic,timeout; timeout 3s; }}{}}}\n",
         chains.concat()
@@ -185,6 +187,7 @@ fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
         senders(*task).map(move |sender| format!("\"{}\" . {sender}", host_end_name(instance)))
     });
     let owners = set("owners", "ifname . ether_addr . ipv4_addr", owners);
+
     let tasks: BTreeSet<Ipv4Addr> = rules.instances.values().copied().collect();
     let senders = set("senders", "ether_addr . ipv4_addr", tasks.into_iter().flat_map(senders));
     let closed = set(
@@ -192,6 +195,7 @@ fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
         "ipv4_addr",
         rules.ingress_restricted.keys().flat_map(|task| addresses_of(rules, *task)),
     );
+
     let floating_ports = floating_ports(rules);
     let closed_links = rules
         .instances
@@ -199,6 +203,7 @@ fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
         .filter(|(_, address)| rules.ingress_restricted.contains_key(address));
     let closed_links = closed_links.map(|(instance, _)| format!("\"{}\"", host_end_name(instance)));
     let closed_links = set("closed_links", "ifname", closed_links);
+
     let admitted = admitted(&rules.ingress_restricted);
     format!(
         r#"
@@ -257,6 +262,7 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
         "ipv4_addr",
         rules.egress_denied.iter().flat_map(|task| addresses_of(rules, *task)),
     );
+
     let floating = floating_chain(node, rules);
     let ports =
         rules.published.keys().map(|(transport, port)| format!("{} . {port}", transport.name()));
@@ -264,6 +270,7 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let schedulers = rules.schedulers.iter().filter(|one| one.is_ipv4());
     let schedulers = schedulers.map(|one| format!("{} . {}", one.ip(), one.port()));
     let schedulers = set("schedulers", "ipv4_addr . inet_service", schedulers);
+
     let received = input_chain(node, rules);
     let forwarded = forward_chain(node, rules);
     let NodeSpec { port, resolver, services, .. } = node.spec;
@@ -273,6 +280,7 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     } else {
         String::new()
     };
+
     // The kernel limits a dynamic set to 65,535 elements. With an explicit `size`, it would
     // allocate all buckets at once and scan them every second.
     format!(
@@ -323,6 +331,7 @@ fn floating_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let is_local = |task: &Ipv4Addr| rules.instances.values().any(|local| local == task);
     let remote = rules.floating.iter().filter(|(_, floating)| !is_local(&floating.task));
     let remote = set("floating_elsewhere", "ipv4_addr", remote.map(|(address, _)| address));
+
     format!(
         r#"{all}{remote}{ports}    set detours {{ type ipv4_addr; flags dynamic,timeout; timeout 2s; }}
 
@@ -350,12 +359,14 @@ fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     } else {
         format!("udp dport {port} ip saddr != @nodes drop")
     };
+
     let own = if rules.allow_node_access { "accept" } else { "" };
     let unencrypted = if node.spec.is_encrypted {
         format!("udp dport {port} iifname != \"{WIREGUARD_LINK}\" drop")
     } else {
         String::new()
     };
+
     format!(
         r#"
     # Tasks may use only the DNS resolver of their node. VXLAN packets are accepted only from nodes.
@@ -391,11 +402,13 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     } else {
         format!("ip daddr {METADATA_ADDRESSES} jump refused")
     };
+
     let [closed_schedulers, closed_nodes] = if rules.allow_node_access {
         [""; 2]
     } else {
         ["ip daddr . tcp dport @schedulers reject with tcp reset", "ip daddr @nodes reject"]
     };
+
     format!(
         r#"
     chain refused {{
@@ -437,12 +450,14 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
 fn nat(node: &Node<'_>, rules: &FirewallRules) -> String {
     let range = node.spec.overlay.trunc();
     let resolver = node.spec.resolver;
+
     // A UDP reply to the client's real address would come from the floating IP.
     let is_floating =
         |task: &&Ipv4Addr| rules.floating.values().any(|floating| floating.task == **task);
     let here = set("here", "ipv4_addr", rules.local_tasks.iter().filter(|task| !is_floating(task)));
     let dnat_rules: String =
         rules.published.iter().map(|(from, to)| dnat_rule(*from, to)).collect();
+
     format!(
         r#"
 table ip dray {{
@@ -512,6 +527,7 @@ fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> 
             } else {
                 format!("numgen random mod {count}")
             };
+
             let numbered = backends
                 .iter()
                 .enumerate()
@@ -519,6 +535,7 @@ fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> 
             format!("{by} map {{ {} }}", numbered.collect::<Vec<_>>().join(", "))
         }
     };
+
     format!("        {transport} dport {port} dnat to {choice}\n")
 }
 

@@ -61,6 +61,7 @@ pub(crate) fn list_addresses(set: &str) -> io::Result<Vec<Ipv4Addr>> {
         else {
             return;
         };
+
         for attribute in part.attributes {
             if let SetElementList::Elements(elements) = attribute {
                 addresses.extend(elements.iter().filter_map(address_of));

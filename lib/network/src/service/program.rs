@@ -155,6 +155,7 @@ impl ProgramGenerator<'_> {
         let mut program = Assembler::default();
         program.add(MOVE, 6, 1, 0, 0);
         let address = if hook.is_ipv6() { ADDRESS_6[3] } else { ADDRESS_4 };
+
         if hook.is_ipv6() {
             for (at, wanted) in
                 ADDRESS_6.into_iter().zip([0, 0, u32::from_ne_bytes([0, 0, 0xff, 0xff])])
@@ -163,6 +164,7 @@ impl ProgramGenerator<'_> {
                 program.exit_if(IF_NOT_EQUAL_32, 1, wanted.cast_signed());
             }
         }
+
         program.add(LOAD, 7, 6, address, 0);
         match hook {
             Hook::Connect4 | Hook::Connect6 | Hook::Send4 => {
@@ -171,6 +173,7 @@ impl ProgramGenerator<'_> {
             }
             Hook::Receive4 | Hook::Receive6 => self.apply_reverse_nat(&mut program, address),
         }
+
         program.finish()
     }
 
@@ -205,12 +208,14 @@ impl ProgramGenerator<'_> {
         program.add(STORE, STACK, 7, BACKEND_KEY, 0);
         program.add(STORE, STACK, 1, BACKEND_KEY + 4, 0);
         program.add(LOAD, 1, 0, 8, 0);
+
         // A container's first uid is derived from its task's address, so it identifies the client
         // on any node.
         program.add(IF_EQUAL, 1, 0, 3, 0);
         program.add(CALL, 0, 0, 0, GET_CURRENT_UID_GID);
         program.add(SHIFT_RIGHT_32, 0, 0, 0, 16);
         program.add(JUMP, 0, 0, if hook == Hook::Send4 { 2 } else { 1 }, 0);
+
         if hook == Hook::Send4 {
             // All datagrams of a socket go to the same task.
             program.add(MOVE, 1, 6, 0, 0);
@@ -218,6 +223,7 @@ impl ProgramGenerator<'_> {
         } else {
             program.add(CALL, 0, 0, 0, RANDOM);
         }
+
         program.add(MULTIPLY_32, 0, 0, 0, 0x9e37_79b1_u32.cast_signed());
         // The upper bits of the product are better mixed.
         program.add(MOVE, 1, 0, 0, 0);
@@ -229,6 +235,7 @@ impl ProgramGenerator<'_> {
         program.exit_if(IF_EQUAL, 0, 0);
         program.add(LOAD, 8, 0, 0, 0);
         program.add(STORE, 6, 8, address, 0);
+
         if hook == Hook::Send4 {
             self.record_reverse_nat(program);
         }

@@ -22,15 +22,18 @@ async fn connections_to_removed_task_are_aborted() {
         (task.connect(address).unwrap(), listener.accept().unwrap().0)
     };
     let (mut waits, _far) = connect(&gone);
+
     let (mut works, mut answers) = connect(&near);
     let asks = task.namespace.run(|| UdpSocket::bind((TASK, 0)).unwrap()).unwrap();
     asks.connect((GONE, 53)).unwrap();
     lab.nodes[0].delete_veth("g-0@1").await.unwrap();
+
     for transport in [Transport::Tcp, Transport::Udp] {
         let list = || dray_network::connected_peers(nix::unistd::gettid().as_raw(), transport);
         assert!(task.namespace.run(list).unwrap().unwrap().contains(&GONE), "{transport:?}");
         task.namespace.abort_connections(transport, &[GONE].into()).unwrap();
     }
+
     assert_eq!(waits.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
     assert!(asks.send(b"who?").is_err(), "the UDP socket should be disconnected");
     assert_delivers(&mut works, &mut answers, b"others stay");
@@ -42,10 +45,12 @@ async fn mtu_change_applies_to_all_containers() {
     let task = lab.container(0, "t-0@1", TASK).await;
     let far = lab.container(1, "n-0@1", NEAR).await;
     lab.forward(&[(TASK, 0), (NEAR, 1)]).await;
+
     let (listener, address) = far.listen();
     let mut near = task.connect(address).unwrap();
     let mut answers = listener.accept().unwrap().0;
     assert_delivers(&mut near, &mut answers, &[1; 50_000]);
+
     let node = &lab.nodes[0];
     let largest = lab.nodes[0].mtu();
     for (wanted, mtu) in [(1300, 1300), (9000, largest), (1200, 1200)] {
@@ -54,6 +59,7 @@ async fn mtu_change_applies_to_all_containers() {
         assert_eq!((node.mtu(), inside.get("eth0").await.unwrap().mtu), (mtu, mtu));
         assert_delivers(&mut near, &mut answers, &[2; 50_000]);
     }
+
     let later = lab.container(0, "l-0@1", GONE).await;
     let inside = Netlink::open_in(&later.namespace).unwrap();
     assert_eq!(inside.get("eth0").await.unwrap().mtu, 1200);

@@ -32,19 +32,23 @@ async fn migrate(
     let old = &lab.nodes[from];
     let new = &lab.nodes[to];
     old.block_ingress(&format!("t-0@{epoch}")).await.unwrap();
+
     let own = v4(stream.local_addr().unwrap());
     let flows: Vec<_> =
         old.flows(TASK, None).unwrap().into_iter().filter(|flow| flow.task == own).collect();
     assert_eq!(flows.len(), 1, "{flows:?}");
+
     let connection = dump_connection(stream);
     old.delete_veth(&format!("t-0@{epoch}")).await.unwrap();
     let container = lab.blocked_container(to, &format!("t-0@{}", epoch + 1), TASK).await;
     new.apply_firewall(&rules(lab, &[&container])).unwrap();
     new.route_via_gateways(&flows).await.unwrap();
+
     let stream = container.namespace.run(|| restore_connection(&connection)).unwrap();
     new.unblock_ingress(&container.instance, TASK).await.unwrap();
     lab.forward(&[(TASK, u8::try_from(to).unwrap())]).await;
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+
     (container, stream)
 }
 
@@ -54,11 +58,13 @@ async fn outbound_connection_survives_migration() {
     let task = lab.container(0, "t-0@1", TASK).await;
     lab.forward(&[(TASK, 0)]).await;
     lab.nodes[0].apply_firewall(&rules(&lab, &[&task])).unwrap();
+
     let listener = lab.outside.run(|| TcpListener::bind((OUTSIDE, 0)).unwrap()).unwrap();
     let mut near = task.connect(listener.local_addr().unwrap()).unwrap();
     let (mut far, from) = accept(&listener);
     assert_eq!(from.ip(), underlay(0), "the task should be masqueraded as its node");
     assert_delivers(&mut near, &mut far, b"before");
+
     let mut container;
     for (epoch, way) in (1..).zip([[0, 1], [1, 2], [2, 0], [0, 2]]) {
         (container, near) = migrate(&lab, near, way, epoch).await;
@@ -66,6 +72,7 @@ async fn outbound_connection_survives_migration() {
             assert_delivers(&mut near, &mut far, b"after");
             assert_delivers(&mut far, &mut near, b"and back");
         }
+
         // New connections use the task's current node.
         let others = container.connect(listener.local_addr().unwrap()).unwrap();
         assert_eq!(listener.accept().unwrap().1.ip(), underlay(u8::try_from(way[1]).unwrap()));
@@ -78,6 +85,7 @@ async fn published_port_works_on_every_node() {
     let lab = Lab::new(3).await;
     let task = lab.container(0, "t-0@1", TASK).await;
     lab.forward(&[(TASK, 0)]).await;
+
     let (listener, address) = task.listen();
     let published = [((Transport::Tcp, 80), published(&[TASK], address.port()))];
     for (node, containers) in lab.nodes.iter().zip([&[&task][..], &[], &[]]) {
@@ -87,6 +95,7 @@ async fn published_port_works_on_every_node() {
         })
         .unwrap();
     }
+
     let dial = |node: u8| {
         let to: SocketAddr = (underlay(node), 80).into();
         lab.outside.run(move || TcpStream::connect(to).unwrap()).unwrap()
@@ -96,16 +105,19 @@ async fn published_port_works_on_every_node() {
     let (mut far, from) = accept(&listener);
     assert_eq!(from.ip(), lab.nodes[1].spec().overlay.addr());
     assert_delivers(&mut passed_on, &mut far, b"passed on");
+
     let near = direct.insert(dial(0));
     let (mut far, from) = accept(&listener);
     assert_eq!(from.ip(), OUTSIDE, "the task should see the client's real address");
     assert_delivers(near, &mut far, b"direct");
     drop(passed_on);
+
     // The task migrates away from the node that the client connected to, and the connection
     // continues through that node.
     std::thread::sleep(Duration::from_millis(20));
     let mut far = migrate(&lab, far, [0, 1], 1).await;
     assert_delivers(near, &mut far.1, b"after");
+
     assert_delivers(&mut far.1, near, b"and back");
 }
 
@@ -114,6 +126,7 @@ async fn handshake_during_migration_succeeds() {
     let lab = Lab::new(2).await;
     let old = lab.container(0, "t-0@1", TASK).await;
     lab.forward(&[(TASK, 0)]).await;
+
     let to = SocketAddrV4::new(TASK, 80);
     let apply_rules = |node: usize, containers: &[&Container]| {
         let published = [((Transport::Tcp, 80), published(&[TASK], 80))].into();
@@ -123,6 +136,7 @@ async fn handshake_during_migration_succeeds() {
     };
     apply_rules(0, &[&old]);
     apply_rules(1, &[]);
+
     // A frozen task doesn't respond, and the client retransmits its SYN after a second.
     lab.nodes[0].block_ingress("t-0@1").await.unwrap();
     let dialled = SocketAddr::from((underlay(0), 80));
@@ -130,17 +144,20 @@ async fn handshake_during_migration_succeeds() {
     let outside = lab.outside.try_clone().unwrap();
     let client = std::thread::spawn(move || outside.run(dial).unwrap());
     std::thread::sleep(Duration::from_millis(200));
+
     assert_eq!(
         lab.nodes[0].flows(TASK, None).unwrap(),
         [],
         "a connection in the handshake should not be listed"
     );
+
     lab.nodes[0].delete_veth("t-0@1").await.unwrap();
     apply_rules(0, &[]);
     let new = lab.container(1, "t-0@2", TASK).await;
     apply_rules(1, &[&new]);
     lab.forward(&[(TASK, 1)]).await;
     let _listener = new.namespace.run(|| TcpListener::bind(to).unwrap()).unwrap();
+
     client.join().unwrap().unwrap();
 }
 
@@ -155,12 +172,14 @@ async fn udp_flow_switches_to_ready_task() {
         socket
     };
     let servers = tasks.each_ref().map(server);
+
     let lead = |to: &[Ipv4Addr]| {
         let published = [((Transport::Udp, 53), published(to, 53))].into();
         lab.nodes[0]
             .apply_firewall(&FirewallRules { published, ..rules(&lab, &[&tasks[0], &tasks[1]]) })
             .unwrap();
     };
+
     let client = lab.outside.run(|| UdpSocket::bind((OUTSIDE, 0)).unwrap()).unwrap();
     client.connect((underlay(0), 53)).unwrap();
     let gets = |server: &UdpSocket| {
@@ -168,10 +187,12 @@ async fn udp_flow_switches_to_ready_task() {
         let _ = client.send(b"who?").or_else(|_| client.send(b"who?"));
         server.recv(&mut [0; 8]).is_ok()
     };
+
     lead(&[]);
     assert!(!gets(&servers[0]), "no task is ready yet");
     lead(&[TASK]);
     assert!(gets(&servers[0]));
     lead(&[OTHER]);
+
     assert!(gets(&servers[1]), "the flow should switch to the second task");
 }

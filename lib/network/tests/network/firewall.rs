@@ -47,6 +47,7 @@ async fn setup() -> (Lab, [Container; 3]) {
 async fn tunnel_accepts_only_nodes() {
     let (lab, [victim, attacker, friend]) = setup().await;
     let port = spec(0).port;
+
     // Inject from a task to each address of its own node, from a task to another node's overlay
     // address, and from an external host.
     let ways = [
@@ -56,6 +57,7 @@ async fn tunnel_accepts_only_nodes() {
         (&friend.namespace, spec(0).overlay.addr()),
         (&lab.outside, underlay(0)),
     ];
+
     let injects = |(from, to): (&NetNs, Ipv4Addr)| {
         arrives(&victim.namespace, &injected(), || {
             let datagram = [&VXLAN_HEADER[..], &injected()].concat();
@@ -66,6 +68,7 @@ async fn tunnel_accepts_only_nodes() {
         })
     };
     assert!(ways.into_iter().all(injects), "control: all frames must arrive without the firewall");
+
     for allow_node_access in [false, true] {
         lab.nodes[0]
             .apply_firewall(&FirewallRules {
@@ -73,11 +76,14 @@ async fn tunnel_accepts_only_nodes() {
                 ..rules(&lab, &[&victim, &attacker])
             })
             .unwrap();
+
         lab.nodes[1]
             .apply_firewall(&FirewallRules { allow_node_access, ..rules(&lab, &[&friend]) })
             .unwrap();
+
         assert!(!ways.into_iter().any(injects));
     }
+
     // Legitimate traffic between nodes still arrives.
     let (listener, address) = victim.listen();
     assert_delivers(
@@ -99,10 +105,12 @@ async fn spoofed_frames_are_dropped() {
         [&[0, 1, 8, 0, 6, 4, 0, 2][..], &mac, &ip.octets(), &Mac::of(VICTIM).0, &VICTIM.octets()]
             .concat()
     };
+
     let ip = |from: Ipv4Addr| {
         [&[0x45, 0, 0, 20, 0, 0, 0, 0, 64, 253, 0, 0][..], &from.octets(), &VICTIM.octets()]
             .concat()
     };
+
     // An empty IPv6 packet to the all-nodes multicast address.
     let v6 =
         [&[0x60, 0, 0, 0, 0, 0, 59, 255, 0xfe, 0x80][..], &[0; 13], &[9, 0xff, 2], &[0; 13], &[1]]
@@ -115,18 +123,22 @@ async fn spoofed_frames_are_dropped() {
         ("IPv6, such as router advertisements", frame(own, [0x86, 0xdd], &v6)),
         ("any other protocol", frame(own, EXPERIMENTAL_ETHERTYPE, &[7; 46])),
     ];
+
     let gets =
         |frame: &[u8]| arrives(&victim.namespace, frame, || send_frame(&attacker.namespace, frame));
     for (what, frame) in &forged {
         assert!(gets(frame), "{what}: control: the frame must arrive without the firewall");
     }
+
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker])).unwrap();
     for (what, frame) in &forged {
         assert!(!gets(frame), "{what}");
     }
+
     assert!(
         gets(&frame(own, [8, 0], &ip(ATTACKER))) && gets(&frame(own, [8, 6], &arp(own, ATTACKER)))
     );
+
     drop(friend);
 }
 
@@ -139,6 +151,7 @@ async fn tasks_reach_only_dns_on_nodes() {
             .run(move || TcpListener::bind((address, port)).unwrap())
             .unwrap()
     };
+
     let resolver = spec(0).resolver;
     let _listening = [
         listen(0, underlay(0), 7100),
@@ -146,9 +159,11 @@ async fn tasks_reach_only_dns_on_nodes() {
         listen(0, spec(0).overlay.addr(), 22),
         listen(1, underlay(1), 7100),
     ];
+
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker])).unwrap();
     lab.nodes[1].apply_firewall(&rules(&lab, &[&friend])).unwrap();
     assert_eq!(connects(&attacker, (resolver, 53)), Ok(()));
+
     for (address, port) in [(underlay(0), 7100), (spec(0).overlay.addr(), 22), (underlay(1), 7100)]
     {
         assert_eq!(
@@ -157,12 +172,14 @@ async fn tasks_reach_only_dns_on_nodes() {
             "{address}:{port}"
         );
     }
+
     lab.nodes[0]
         .apply_firewall(&FirewallRules {
             allow_node_access: true,
             ..rules(&lab, &[&victim, &attacker])
         })
         .unwrap();
+
     for node in [0, 1] {
         assert_eq!(
             connects(&attacker, (underlay(node), 7100)),
@@ -170,6 +187,7 @@ async fn tasks_reach_only_dns_on_nodes() {
             "node {node} should be reachable"
         );
     }
+
     // The node itself can still reach its tasks.
     let (listener, address) = victim.listen();
     let mut near =
@@ -184,12 +202,14 @@ async fn ingress_policy_admits_only_listed_clients() {
     lab.nodes[0]
         .apply_firewall(&FirewallRules { ingress_restricted, ..rules(&lab, &[&victim, &attacker]) })
         .unwrap();
+
     let (listener, address) = victim.listen();
     assert_delivers(
         &mut friend.connect(address).unwrap(),
         &mut listener.accept().unwrap().0,
         b"hello",
     );
+
     assert_eq!(connects(&attacker, address), Err(ErrorKind::ConnectionRefused));
     // The restricted task can still connect to others.
     let (listener, address) = attacker.listen();
@@ -216,10 +236,12 @@ async fn ingress_policy_drops_broadcasts() {
     let gets = || arrives(&victim.namespace, &frame, || send_frame(&attacker.namespace, &frame));
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker])).unwrap();
     assert!(gets(), "control: the broadcast must reach an unrestricted task");
+
     let ingress_restricted = [(VICTIM, [PEER].into())].into();
     lab.nodes[0]
         .apply_firewall(&FirewallRules { ingress_restricted, ..rules(&lab, &[&victim, &attacker]) })
         .unwrap();
+
     assert!(!gets());
 }
 
@@ -229,6 +251,7 @@ async fn fragments_cannot_bypass_ingress_policy() {
     let ingress_restricted = [(VICTIM, [PEER].into())].into();
     let ingress_restricted =
         FirewallRules { ingress_restricted, ..rules(&lab, &[&victim, &attacker]) };
+
     // The first fragment holds the TCP ports, the second the flags.
     let piece = |place: [u8; 2], rest: &[u8]| {
         let header = [
@@ -239,6 +262,7 @@ async fn fragments_cannot_bypass_ingress_policy() {
         let macs = [Mac::of(VICTIM).0, Mac::of(ATTACKER).0].concat();
         [&macs, &[8, 0][..], &header.concat(), &ATTACKER.octets(), &VICTIM.octets(), rest].concat()
     };
+
     let pieces = [
         piece([0x20, 0], &[4, 0, 0, 80, 0, 0, 0, 1]),
         piece([0, 1], &[0, 0, 0, 0, 0x50, 2, 16, 0, 0, 0, 0, 0]),
@@ -252,12 +276,14 @@ async fn fragments_cannot_bypass_ingress_policy() {
     );
     lab.nodes[0].apply_firewall(&ingress_restricted).unwrap();
     assert!(!pieces.iter().any(|piece| gets(piece)));
+
     // Fragmented UDP replies still reach a restricted task, whatever their payload.
     let bind = |address| move || UdpSocket::bind((address, 40_000)).unwrap();
     let [receiver, sender] =
         [&victim, &attacker].map(|one| one.namespace.run(bind(one.address)).unwrap());
     receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     sender.send_to(&[0; 5000], (VICTIM, 40_000)).unwrap();
+
     assert_eq!(receiver.recv(&mut [0; 9000]).unwrap(), 5000);
 }
 
@@ -281,6 +307,7 @@ async fn buffered_outgoing_frames_are_filtered() {
         let macs = [Mac::of(VICTIM).0, Mac::of(MIGRATING).0].concat();
         [&macs, &[8, 0][..], &header, &from.octets(), &VICTIM.octets()].concat()
     };
+
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker, &mover])).unwrap();
     for (from, arrived) in [(MIGRATING, true), (PEER, false)] {
         lab.nodes[0].block_ingress("m-0@2").await.unwrap();
@@ -301,6 +328,7 @@ async fn dns_is_unreachable_from_outside() {
         let connect = || TcpStream::connect_timeout(&resolver, Duration::from_millis(500)).is_ok();
         lab.outside.run(connect).unwrap()
     };
+
     let way = format!("route add {resolver}/32 via {}", underlay(0)).replace(":53", "");
     let routed =
         lab.outside.run(|| Command::new("ip").args(way.split(' ')).status().unwrap()).unwrap();
@@ -309,6 +337,7 @@ async fn dns_is_unreachable_from_outside() {
         "control: the resolver must be reachable without the firewall"
     );
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker])).unwrap();
+
     assert!(!connects());
 }
 
@@ -340,6 +369,7 @@ async fn schedulers_are_closed_unless_nodes_are_open() {
     let (lab, [victim, attacker, _friend]) = setup().await;
     let _listening = [80, 7000]
         .map(|port| lab.outside.run(|| TcpListener::bind((OUTSIDE, port)).unwrap()).unwrap());
+
     for (allow_node_access, expected) in
         [(false, Err(ErrorKind::ConnectionRefused)), (true, Ok(()))]
     {
@@ -391,6 +421,7 @@ async fn foreign_tables_are_kept() {
     assert_eq!(nft("list tables").lines().count(), 3);
     assert!(lab.nodes[0].check_firewall().unwrap());
     nft("flush ruleset");
+
     assert!(!lab.nodes[0].check_firewall().unwrap(), "a flushed ruleset must be detected");
 }
 

@@ -42,10 +42,12 @@ impl Lab {
             switch.ensure_cable(&format!("node-{index}"), &namespace, address).await.unwrap();
             nodes.push(Arc::new(NodeNetwork::ensure_in(namespace, spec(index)).await.unwrap()));
         }
+
         let outside = NetNs::create().unwrap();
         switch.ensure_cable("outside", &outside, Ipv4Net::new_assert(OUTSIDE, 24)).await.unwrap();
         let lab = Self { nodes, outside, _wire: wire };
         lab.forward(&[]).await;
+
         lab
     }
 
@@ -59,6 +61,7 @@ impl Lab {
             {
                 node.remove_endpoint(address).await.unwrap();
             }
+
             for (address, to) in wanted {
                 node.set_endpoint(address, to).await.unwrap();
             }

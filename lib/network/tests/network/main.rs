@@ -30,6 +30,7 @@ async fn containers_communicate_across_nodes() {
     let server = lab.container(0, "s-0@1", SERVER).await;
     let client = lab.container(1, "c-0@1", CLIENT).await;
     lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
+
     let (listener, address) = server.listen();
     let mut near = client.connect(address).unwrap();
     let (mut far, _) = listener.accept().unwrap();
@@ -40,6 +41,7 @@ async fn containers_communicate_across_nodes() {
     });
     near.write_all(&vec![7_u8; 1 << 20]).unwrap();
     assert_eq!(read_bytes(&mut near, 1 << 20).len(), 1 << 20);
+
     echo.join().unwrap();
 }
 
@@ -54,12 +56,14 @@ async fn supports_netns_owned_by_user_namespace() {
     );
     connected.await.unwrap();
     lab.nodes[0].unblock_ingress("u-0@1", SERVER).await.unwrap();
+
     let server = Container { namespace, instance: "u-0@1".to_owned(), address: SERVER };
     let (listener, address) = server.listen();
     let client = lab.container(0, "c-0@1", CLIENT).await;
     let mut near = client.connect(address).unwrap();
     assert_delivers(&mut near, &mut listener.accept().unwrap().0, b"hello");
     process.kill().unwrap();
+
     process.wait().unwrap();
 }
 
@@ -73,6 +77,7 @@ async fn switch_port_disconnects_and_reconnects() {
         switch.ensure_cable(&format!("port{n}"), machine, address).await.unwrap();
         switch.ensure_cable(&format!("port{n}"), machine, address).await.unwrap();
     }
+
     let refused = || {
         let target = ([10, 77, 0, 2], 9).into();
         let connect =
@@ -83,6 +88,7 @@ async fn switch_port_disconnects_and_reconnects() {
     switch.cut("port2").await.unwrap();
     assert!(!refused() && !switch.is_connected("port2").await.unwrap());
     switch.join("port2").await.unwrap();
+
     assert!(refused() && switch.is_connected("port2").await.unwrap());
 }
 
@@ -92,6 +98,7 @@ async fn setup_is_idempotent() {
     let container = lab.container(0, "s-0@1", SERVER).await;
     let tasks = [(SERVER, 0)];
     lab.forward(&tasks).await;
+
     let links =
         || async { Netlink::open_in(lab.nodes[0].namespace()).unwrap().list().await.unwrap() };
     let before = links().await;
@@ -101,6 +108,7 @@ async fn setup_is_idempotent() {
     again.ensure_veth(&container.spec(), &container.namespace).await.unwrap();
     assert_eq!(again.endpoints().await, lab.remote_endpoints(&again, &tasks));
     assert_eq!(links().await, before);
+
     assert_eq!(is_blocked(&again, "s-0@1").await, Some(false));
 }
 
@@ -118,6 +126,7 @@ async fn container_has_own_tcp_hash_table() {
 async fn blocked_container_drops_traffic() {
     let lab = Lab::new(2).await;
     let client = lab.container(1, "c-0@1", CLIENT).await;
+
     // No socket is listening, so the kernel refuses the connection unless traffic is blocked.
     let server = lab.container(0, "s-0@1", SERVER).await;
     lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
@@ -126,6 +135,7 @@ async fn blocked_container_drops_traffic() {
     lab.nodes[0].block_ingress(&server.instance).await.unwrap();
     lab.nodes[0].block_ingress(&server.instance).await.unwrap();
     assert_eq!(is_blocked(&lab.nodes[0], &server.instance).await, Some(true));
+
     let unanswered = client.namespace.run(|| {
         TcpStream::connect_timeout(&(SERVER, 9).into(), Duration::from_millis(300)).unwrap_err()
     });

@@ -31,11 +31,13 @@ async fn setup() -> Fixture {
     let server = lab.container(0, "s-0@1", SERVER).await;
     let client = lab.container(2, "c-0@1", CLIENT).await;
     lab.forward(&[(SERVER, 0), (CLIENT, 2)]).await;
+
     let (listener, address) = server.listen();
     let mut near = client.connect(address).unwrap();
     let (mut far, _) = listener.accept().unwrap();
     assert_delivers(&mut far, &mut near, b"hello");
     assert_delivers(&mut near, &mut far, b"before");
+
     // The container's namespace stays until its veth pair goes; only the connection is taken out of
     // it.
     Fixture { lab, client, near, far }
@@ -90,12 +92,14 @@ async fn query_of_a_blocked_container_reaches_the_resolver() {
     let resolver = (spec(0).resolver, 53);
     let server = node.namespace().run(|| UdpSocket::bind(resolver).unwrap()).unwrap();
     server.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+
     let moved = lab.blocked_container(0, "s-0@2", SERVER).await;
     let outgoing = node.buffer_outgoing("s-0@2").await.unwrap();
     let client = moved.namespace.run(|| UdpSocket::bind((SERVER, 0)).unwrap()).unwrap();
     client.send_to(b"query", resolver).unwrap();
     node.unblock_ingress("s-0@2", SERVER).await.unwrap();
     assert!(node.release_outgoing(outgoing).unwrap().frames > 0);
+
     assert_eq!(server.recv(&mut [0; 9]).unwrap(), 5);
 }
 
@@ -106,12 +110,14 @@ async fn relay_keeps_newer_endpoint_location() {
     let _container = lab.container(0, "s-0@1", SERVER).await;
     let hold = first.prepare_incoming(SERVER).unwrap();
     first.start_buffering_incoming(&hold).await.unwrap();
+
     let passing_on = first.relay_to_node(hold, underlay(1), FREEZE);
     let moves_on = async {
         tokio::time::sleep(FREEZE / 3).await;
         lab.forward(&[(SERVER, 2)]).await;
     };
     tokio::join!(passing_on, moves_on).0.unwrap();
+
     assert_eq!(first.forwarding_tables().await.unwrap().remote[&SERVER].node, underlay(2));
 }
 
@@ -120,12 +126,14 @@ async fn removed_task_leaves_no_forwarding_entry() {
     let lab = Lab::new(2).await;
     let node = &lab.nodes[0];
     lab.forward(&[(SERVER, 1)]).await;
+
     let hold = node.prepare_incoming(SERVER).unwrap();
     node.start_buffering_incoming(&hold).await.unwrap();
     assert!(node.forwarding_tables().await.unwrap().ports.contains_key(&Mac::of(SERVER)));
     lab.forward(&[]).await;
     node.release_to_tunnel(hold).await.unwrap();
     lab.forward(&[]).await;
+
     assert!(!node.forwarding_tables().await.unwrap().ports.contains_key(&Mac::of(SERVER)));
 }
 
@@ -154,6 +162,7 @@ async fn blocked_target_does_not_reset_peers() {
     let source = &lab.nodes[0];
     let target = &lab.nodes[1];
     source.block_ingress("s-0@1").await.unwrap();
+
     let connection = sys::dump_connection(far);
     // All nodes already forward to the target, nothing is buffered, and the target has no sockets
     // yet.
@@ -161,8 +170,10 @@ async fn blocked_target_does_not_reset_peers() {
     lab.forward(&[(SERVER, 1), (CLIENT, 2)]).await;
     near.write_all(b"during").unwrap();
     thread::sleep(FREEZE);
+
     let mut far = moved.namespace.run(|| sys::restore_connection(&connection)).unwrap();
     target.unblock_ingress("s-0@2", SERVER).await.unwrap();
+
     // The peer has to retransmit, which is slower, but there is no reset and no data loss.
     assert_eq!(read_bytes(&mut far, 6), b"during");
     assert_delivers(&mut far, &mut near, b"after");

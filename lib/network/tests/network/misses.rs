@@ -36,6 +36,7 @@ fn serve(
             let _ = heard.send(question);
         }
     });
+
     questions
 }
 
@@ -48,10 +49,12 @@ async fn unknown_address_connects_without_arp_retry() {
     let _questions = [(0, CLIENT, 1), (1, SERVER, 0)]
         .map(|(node, address, to)| serve(&lab.nodes[node], [(address, underlay(to))].into()));
     let started = Instant::now();
+
     let mut near = client.connect(address).unwrap();
     let took = started.elapsed();
     assert_delivers(&mut near, &mut listener.accept().unwrap().0, b"hello");
     eprintln!("first connection took {took:?}");
+
     assert!(took < ARP_RETRY_DELAY, "{took:?}");
 }
 
@@ -82,6 +85,7 @@ async fn packet_to_removed_endpoint_is_not_lost() {
 async fn tunneled_frames_trigger_no_lookup() {
     let lab = Lab::new(2).await;
     let client = lab.container(1, "c-0@1", CLIENT).await;
+
     // The server has left node 0, but node 1 still forwards to it.
     lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
     let mut questions = serve(&lab.nodes[0], BTreeMap::new());

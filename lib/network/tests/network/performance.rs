@@ -39,6 +39,7 @@ async fn freeze_steps_are_fast() {
     let third = &lab.nodes[2];
     let container = lab.blocked_container(0, "s-0@1", TASK).await;
     let mut timings = StepTimings::default();
+
     for _ in 0..ROUNDS {
         timings.time("unblock ingress", node.unblock_ingress("s-0@1", TASK)).await.unwrap();
         let hold =
@@ -47,6 +48,7 @@ async fn freeze_steps_are_fast() {
         timings.time("block ingress", node.block_ingress("s-0@1")).await.unwrap();
         timings.time("release buffer", node.release_to_tunnel(hold)).await.unwrap();
         timings.time("announce", async { node.announce(TASK) }).await.unwrap();
+
         for target in [0, 1] {
             timings
                 .time("update endpoint", third.set_endpoint(TASK, underlay(target)))
@@ -54,9 +56,11 @@ async fn freeze_steps_are_fast() {
                 .unwrap();
         }
     }
+
     for (step, median) in timings.medians() {
         eprintln!("{step}: {median:?}");
         assert!(median < STEP_DURATION_MAX, "{step} took {median:?}");
     }
+
     drop(container);
 }

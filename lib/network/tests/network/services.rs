@@ -68,6 +68,7 @@ fn connections_are_balanced_across_tasks() {
     let mut services = ServiceTable::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[..2], false))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
+
     let connect = |to: SocketAddr| {
         group.run(move || TcpStream::connect(to).map(|stream| stream.peer_addr().unwrap()))
     };
@@ -77,6 +78,7 @@ fn connections_are_balanced_across_tasks() {
     };
     let [first, second, _] = reached(64, (SHOP, port).into());
     assert!(first > 10 && second > 10 && first + second == 64, "{first} and {second}");
+
     // Connect with an IPv4-mapped address, as Java does.
     assert_eq!(reached(8, (SHOP.to_ipv6_mapped(), port).into()).iter().sum::<usize>(), 8);
     // One task is removed, and a new agent replaces the programs.
@@ -84,6 +86,7 @@ fn connections_are_balanced_across_tasks() {
     services.replace(&[(SHOP, service(&TASKS[1..2], true))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
     assert_eq!(reached(8, (SHOP, port).into()), [0, 8, 0]);
+
     drop(listeners);
 }
 
@@ -95,6 +98,7 @@ fn session_affinity_keeps_same_task() {
     let mut services = ServiceTable::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS, true))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
+
     let peer = || group.run(move || TcpStream::connect((SHOP, port)).unwrap().peer_addr().unwrap());
     let first = peer();
     assert!((0..20).all(|_| peer() == first));
@@ -108,12 +112,14 @@ fn udp_replies_come_from_service_ip() {
     let mut services = ServiceTable::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[..1], false))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
+
     for own in ["0.0.0.0:0", "[::]:0"] {
         let mapped = own.starts_with('[');
         let client = group.run(|| UdpSocket::bind(own).unwrap());
         let to: SocketAddr =
             if mapped { (SHOP.to_ipv6_mapped(), port).into() } else { (SHOP, port).into() };
         let mut heard = [0; 5];
+
         let from = group.run(|| {
             client.send_to(b"hello", to).unwrap();
             let (_, from) = server.recv_from(&mut heard).unwrap();
@@ -130,6 +136,7 @@ fn docker_dns_address_redirects_to_resolver() {
     let udp = UdpSocket::bind((RESOLVER, 53)).unwrap();
     let _tcp = TcpListener::bind((RESOLVER, 53)).unwrap();
     udp.set_read_timeout(Some(std::time::Duration::from_secs(20))).unwrap();
+
     let services = ServiceTable::new().unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
     let docker = SocketAddr::from(([127, 0, 0, 11], 53));
@@ -138,6 +145,7 @@ fn docker_dns_address_redirects_to_resolver() {
         let other_port = UdpSocket::bind("0.0.0.0:0").unwrap();
         other_port.connect((docker.ip(), 54)).unwrap();
         assert_eq!(other_port.peer_addr().unwrap().ip(), docker.ip());
+
         for is_connected in [false, true] {
             let client = UdpSocket::bind("0.0.0.0:0").unwrap();
             if is_connected {
@@ -145,6 +153,7 @@ fn docker_dns_address_redirects_to_resolver() {
             } else {
                 client.send_to(b"?", docker).unwrap()
             };
+
             udp.send_to(b"!", udp.recv_from(&mut [0]).unwrap().1).unwrap();
             assert_eq!(client.recv_from(&mut [0]).unwrap().1, docker);
         }
@@ -160,11 +169,13 @@ fn handles_many_services() {
         (1..=1000).map(|n| (address(n), service(&[SHOP; 10], false))).collect();
     let started = std::time::Instant::now();
     services.replace(&wanted).unwrap();
+
     let all = started.elapsed();
     wanted.insert(address(7), service(&TASKS, false));
     let started = std::time::Instant::now();
     services.replace(&wanted).unwrap();
     eprintln!("1,000 services with 10 tasks each: {all:?}; one change: {:?}", started.elapsed());
+
     services.replace(&[].into()).unwrap();
 }
 
@@ -173,11 +184,13 @@ fn non_service_addresses_are_unchanged() {
     let group = TestCgroup::new("none");
     let services = ServiceTable::new().unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
+
     let mut near = None;
     let listener = TcpListener::bind((TASKS[0], 0)).unwrap();
     let to = listener.local_addr().unwrap();
     near.replace(group.run(move || TcpStream::connect(to).unwrap()));
     drop(listener.accept().unwrap());
+
     assert_eq!(
         near.unwrap().read(&mut [0]).map_err(|error| error.kind()),
         Ok::<_, ErrorKind>(0),

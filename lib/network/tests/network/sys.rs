@@ -61,6 +61,7 @@ pub(crate) fn dump_connection(stream: TcpStream) -> Connection {
         get::<u32>(fd, libc::TCP_QUEUE_SEQ)
     };
     let received = sequence(RECEIVE_QUEUE);
+
     let sent = sequence(SEND_QUEUE);
     // Byte 6 of tcp_info holds both window scales, the peer's in its lower half.
     let scales = u32::from(get::<[u8; 8]>(fd, libc::TCP_INFO)[6]);
@@ -82,10 +83,12 @@ pub(crate) fn restore_connection(connection: &Connection) -> TcpStream {
     let raw = fd.as_raw_fd();
     set(raw, libc::TCP_REPAIR, &ON);
     bind(raw, &SockaddrIn::from(connection.local)).unwrap();
+
     for (queue, sequence) in [(SEND_QUEUE, connection.sent), (RECEIVE_QUEUE, connection.received)] {
         set(raw, libc::TCP_REPAIR_QUEUE, &queue);
         set(raw, libc::TCP_QUEUE_SEQ, &sequence);
     }
+
     connect(raw, &SockaddrIn::from(connection.peer)).unwrap();
     let options = [
         [OPTION_MSS, connection.mss],
@@ -97,6 +100,7 @@ pub(crate) fn restore_connection(connection: &Connection) -> TcpStream {
     set(raw, libc::TCP_TIMESTAMP, &connection.timestamp);
     set(raw, libc::TCP_REPAIR_WINDOW, &connection.window);
     set(raw, libc::TCP_REPAIR, &OFF);
+
     TcpStream::from(fd)
 }
 
@@ -117,6 +121,7 @@ fn get<T: Copy>(fd: i32, option: i32) -> T {
         libc::getsockopt(fd, libc::IPPROTO_TCP, option, value.as_mut_ptr().cast(), &raw mut length)
     };
     assert_eq!(done, 0, "getsockopt {option}: {}", io::Error::last_os_error());
+
     // SAFETY: only used with numbers and arrays of them, for which all patterns are valid.
     unsafe { value.assume_init() }
 }
@@ -133,17 +138,20 @@ fn packet_socket(container: &NetNs) -> OwnedFd {
                 every,
             ))
         };
+
         // SAFETY: the structure contains only integers, for which zero is valid.
         let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
         address.sll_family = u16::try_from(libc::AF_PACKET).unwrap();
         address.sll_protocol = u16::try_from(libc::ETH_P_ALL).unwrap().to_be();
         address.sll_ifindex =
             i32::try_from(nix::net::if_::if_nametoindex("eth0").unwrap()).unwrap();
+
         let length = libc::socklen_t::try_from(size_of_val(&address)).unwrap();
         // SAFETY: `address` outlives the call, and the length passed is its size.
         assert_eq!(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) }, 0);
         fd
     };
+
     container.run(open).unwrap()
 }
 
@@ -163,10 +171,12 @@ pub(crate) fn arrives(container: &NetNs, frame: &[u8], send: impl FnOnce()) -> b
         if poll(&mut [PollFd::new(heard.as_fd(), PollFlags::POLLIN)], left).unwrap() == 0 {
             return false;
         }
+
         let length = heard.read(&mut buffer).unwrap();
         if buffer[..length].starts_with(frame) {
             return true;
         }
     }
+
     false
 }

@@ -42,6 +42,7 @@ async fn connect(
         tokio::spawn(
             async move { raft.submit(dray_proto::internal::SubmitRequest::default()).await },
         );
+
     let (daemons, others) = server.incoming(listener);
     let mut incoming = daemons.merge(tokio_stream::wrappers::ReceiverStream::new(others));
     tokio::select! {
@@ -74,12 +75,14 @@ fn files_are_private_and_survive_a_restart() {
     let files = CertificateFiles::in_dir(&dir.path().join("a"));
     let key = ClusterKey::ensure(&file).unwrap();
     assert_eq!(ClusterKey::ensure(&file).unwrap().text(), key.text());
+
     let (node, other) = (issue(&key, "dray://node/a"), issue(&key, "dray://node/b"));
     node.renew(&trusting(&key, 7, &[&other])).unwrap();
     node.save(&files).unwrap();
     for secret in [&file, &files.key] {
         assert_eq!(fs::metadata(secret).unwrap().permissions().mode() & 0o777, 0o600);
     }
+
     let restarted = Credentials::load(&files).unwrap();
     assert_eq!(restarted.certificate(), node.certificate());
     assert!(!tokio::runtime::Runtime::new().unwrap().block_on(accepts(&other, &restarted)));
@@ -118,6 +121,7 @@ async fn certificates_expire_by_the_clusters_time() {
         );
         assert!(accepts(&scheduler, &b).await);
     }
+
     assert!(!accepts(&issue(&ClusterKey::generate().unwrap(), "dray://scheduler/1"), &a).await);
 }
 
@@ -162,9 +166,11 @@ fn renewal_for_another_key_changes_nothing() {
         certificate: key.issue(&subject, holder).unwrap(),
         ..trusting(&key, 0, &[])
     };
+
     let other = PrivateKey::generate().unwrap().public();
     assert!(node.renew(&renewal(&other)).is_err());
     assert_eq!(node.certificate().unwrap(), before);
     node.renew(&renewal(&before.key)).unwrap();
+
     assert_ne!(node.certificate().unwrap(), before);
 }

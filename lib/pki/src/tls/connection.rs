@@ -70,6 +70,7 @@ impl Connection {
             }
             None => {}
         }
+
         Err(io::Error::new(
             io::ErrorKind::ConnectionAborted,
             "the peer's certificate is no longer trusted",

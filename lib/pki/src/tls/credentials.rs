@@ -125,11 +125,13 @@ impl Credentials {
         let ca = read(&files.ca)?;
         let file = files.revocations();
         let credentials = Credentials::new(&ca, &read(&files.cert)?, &read(&files.key)?)?;
+
         if file.exists() {
             let Revocations { time_ms, revoked_keys } =
                 serde_json::from_str(&read(&file)?).map_err(|error| failed(&file, error.into()))?;
             credentials.verifier.update(trust(&ca, revoked_keys)?, time_ms);
         }
+
         Ok(credentials)
     }
 
@@ -140,10 +142,12 @@ impl Credentials {
         let (trust, time_ms) = self.verifier.current();
         write(&files.key, &own.key)?;
         write(&files.ca, &trust.roots)?;
+
         let revocations = Revocations { time_ms, revoked_keys: trust.revoked.clone() };
         if revocations != Revocations::default() {
             write(&files.revocations(), &serde_json::to_string(&revocations).unwrap_or_default())?;
         }
+
         let chain = own.chain.lock().0.clone();
         write(&files.cert, &chain)
     }

@@ -96,6 +96,7 @@ impl Verifier {
         if trust.revoked.contains(&key) {
             return Err(CertificateError::Revoked.into());
         }
+
         let time_ms = match &certificate.peer {
             // The handshake proves that the peer has the key, whoever has signed its certificate.
             Peer::Node(name)
@@ -107,6 +108,7 @@ impl Verifier {
             Peer::Scheduler(_) => certificate.starts_ms,
             Peer::Node(_) | Peer::User(_) => time_ms.max(certificate.starts_ms),
         };
+
         let leaf = ParsedCertificate::try_from(leaf)?;
         let time = UnixTime::since_unix_epoch(Duration::from_millis(time_ms));
         // Every certificate of the cluster is valid for both sides of a connection.

@@ -30,6 +30,7 @@ impl Transfer {
         fs::create_dir(&dir).unwrap();
         mount(&image, &dir).unwrap();
         fs::write(dir.join("file"), vec![1; 16 << 20]).unwrap();
+
         let file = File::options().write(true).open(dir.join("file")).ok();
         let (gap_tx, gaps) = mpsc::channel();
         let source = BlockSender::open_with_buffer(&image, &dir, buffer_kib).unwrap();
@@ -37,9 +38,11 @@ impl Transfer {
         let target = BlockReceiver::open(&copy, 1 << 30).unwrap();
         let mut copying = Self { temp_dir, source, target, file, gaps };
         copying.source.pending().unwrap();
+
         let mut stream = Vec::new();
         copying.source.send_while(&mut stream, &|| true).unwrap();
         copying.target.apply(&stream[..]).unwrap();
+
         copying
     }
 
@@ -60,6 +63,7 @@ impl Transfer {
         fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 8 * MIB, 4 * MIB)
             .unwrap();
         file.sync_all().unwrap();
+
         let is_done = |_: &u32| {
             std::thread::sleep(Duration::from_millis(5));
             discarded() >= before + 8192
@@ -75,9 +79,11 @@ impl Transfer {
         let sent = self.source.send_final(&mut stream, &frozen).unwrap();
         self.target.apply(&stream[..]).unwrap();
         self.target.finish().unwrap();
+
         let [image, copy] =
             ["image", "copy"].map(|name| fs::read(self.temp_dir.path().join(name)).unwrap());
         assert!(image == copy, "the copy differs");
+
         (sent.data_bytes, self.gaps.try_iter().collect())
     }
 }
@@ -94,11 +100,13 @@ fn writes_discards_and_write_zeroes_match_the_counters() {
     let mut copying = Transfer::start(TRACE_BUFFER_KIB);
     copying.overwrite(1000);
     copying.discard();
+
     // On a block device this is a write-zeroes request. The end of this volume is unused.
     let device = LoopDevice::find(&copying.source.path).unwrap().unwrap();
     let device = File::options().write(true).open(&device.path).unwrap();
     fallocate(device, FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, 63 * MIB, MIB)
         .unwrap();
+
     assert_eq!(copying.finish().1, []);
 }
 
@@ -145,6 +153,7 @@ fn thaw_during_final_round_fails() {
             Ok(())
         }
     }
+
     let mut copying = Transfer::start(TRACE_BUFFER_KIB);
     let dir = copying.source.dir.clone();
     let sent = copying.source.send_final(&mut Thawing(dir.clone()), &freeze(&dir).unwrap());

@@ -18,10 +18,12 @@ fn new_volume_is_empty_and_sparse() {
     assert!(!place.path("image.new").exists());
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
     assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o7777, 0o777);
+
     let usage = volume::usage(&image, &dir).unwrap();
     assert!(usage.size_bytes > 9 << 30 && usage.free_bytes > 9 << 30, "{usage:?}");
     assert!(usage.used_bytes < MIB && usage.disk_bytes < 10 * MIB, "{usage:?}");
     assert!(matches!(volume::create(&image, 10 << 30), Err(CreateError::Exists { .. })));
+
     assert!(matches!(volume::create(&place.path("other"), MIB), Err(CreateError::TooSmall { .. })));
 }
 
@@ -41,6 +43,7 @@ fn mounts_share_one_loop_device() {
     let place = TestDir::new();
     let (image, dir) = place.volume(32 * MIB);
     volume::mount(&image, &dir).unwrap();
+
     let other = place.dir("other");
     volume::mount(&image, &other).unwrap();
     assert_eq!(dir.metadata().unwrap().dev(), other.metadata().unwrap().dev());
@@ -50,6 +53,7 @@ fn mounts_share_one_loop_device() {
     assert_eq!(devices(&image).len(), 1);
     volume::unmount(&dir).unwrap();
     volume::unmount(&place.path("missing")).unwrap();
+
     wait_until_detached(&image);
 }
 
@@ -88,16 +92,19 @@ fn freeze_rejects_non_volumes() {
     for other in [&plain, &dir.join("missing")] {
         assert!(volume::freeze(other).is_err());
     }
+
     fs::create_dir(dir.join("inner")).unwrap();
     assert!(matches!(volume::freeze(&dir.join("inner")), Err(MountError::NotMounted { .. })));
     assert!(matches!(
         BlockSender::open(&image, &plain),
         Err(SendError::Mount(MountError::NotMounted { .. }))
     ));
+
     let frozen = volume::freeze(&dir).unwrap();
     let again = volume::freeze(&dir).unwrap();
     drop((frozen, again));
     volume::thaw(&dir).unwrap();
+
     fs::write(dir.join("file"), "written after the thaw").unwrap();
 }
 
@@ -115,12 +122,14 @@ fn frozen_volume_can_be_unmounted() {
 #[test]
 fn unmount_flushes_despite_other_mount() {
     const CONTENT: &[u8] = b"the task's last write";
+
     let place = TestDir::new();
     let (image, dir) = place.volume(32 * MIB);
     let other = place.dir("other");
     volume::mount(&image, &other).unwrap();
     fs::write(dir.join("file"), CONTENT).unwrap();
     volume::unmount(&dir).unwrap();
+
     let on_disk = fs::read(&image).unwrap();
     volume::unmount(&other).unwrap();
     assert!(on_disk.chunks(1024).any(|block| block.starts_with(CONTENT)));
@@ -147,9 +156,11 @@ fn grows_offline() {
     assert_eq!(fsck_errors(&image), None);
     volume::mount(&image, &dir).unwrap();
     assert!(volume::usage(&image, &dir).unwrap().size_bytes > 48 * MIB);
+
     let names: Vec<_> =
         fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(names, ["file"]);
+
     volume::unmount(&dir).unwrap();
 }
 
@@ -158,16 +169,19 @@ fn grows_online() {
     let place = TestDir::new();
     let (image, dir) = place.volume(32 * MIB);
     let writer = Writer::start("everything", &dir);
+
     for size_bytes in [64 * MIB, 3 << 30, 3 << 30] {
         let has_grown = grow(&image, size_bytes);
         assert!(!has_grown || volume::usage(&image, &dir).unwrap().size_bytes > size_bytes * 3 / 4);
     }
+
     assert!(matches!(volume::grow(&image, 16 * MIB), Err(GrowError::Shrink { .. })));
     drop(writer);
     volume::unmount(&dir).unwrap();
     assert_eq!(fsck_errors(&image), None);
     grow(&image, 4 << 30);
     assert_eq!(fsck_errors(&image), None);
+
     wait_until_detached(&image);
 }
 
@@ -194,16 +208,19 @@ fn stays_frozen_until_last_guard_drops() {
         };
         !(fsfreeze("-f").success() && fsfreeze("-u").success())
     };
+
     let one = volume::freeze(&dir).unwrap();
     let other = volume::freeze(&dir).unwrap();
     drop(one);
     assert!(is_frozen() && other.is_still_frozen());
     volume::thaw(&dir).unwrap();
     assert!(!is_frozen() && !other.is_still_frozen());
+
     let later = volume::freeze(&dir).unwrap();
     drop(other);
     assert!(is_frozen() && later.is_still_frozen());
     drop(later);
+
     assert!(!is_frozen());
 }
 

@@ -143,6 +143,7 @@ fn link_survives_swapping_roles() {
         pair.sender = sender;
         pair.files = files;
     }
+
     drop(pair);
     LoopDevice::remove_unused();
 }

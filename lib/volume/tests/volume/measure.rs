@@ -45,6 +45,7 @@ fn measure_migration() {
     for _ in 0..2048 {
         database.write_all(&mib).unwrap();
     }
+
     volume::sync(&dir).unwrap();
     let writer = Writer::start("database", &dir);
     thread::sleep(Duration::from_secs(1));
@@ -54,6 +55,7 @@ fn measure_migration() {
     let mut source = timed("open the source", || BlockSender::open(&image, &dir).unwrap());
     let mut input = BufReader::with_capacity(1 << 20, back.try_clone().unwrap());
     let mut answers = back;
+
     thread::scope(|scope| {
         scope.spawn(move || {
             for _ in 0..5 {
@@ -63,6 +65,7 @@ fn measure_migration() {
             timed("target finish", || target.finish().unwrap());
             answers.write_all(b".").unwrap();
         });
+
         let mut out_buffered = BufWriter::with_capacity(1 << 20, out.try_clone().unwrap());
         let wait = || std::io::Read::read_exact(&mut &out, &mut [0]).unwrap();
         for _ in 0..4 {
@@ -75,6 +78,7 @@ fn measure_migration() {
             });
             println!("  {} MiB", sent.data_bytes >> 20);
         }
+
         timed("freeze time", || {
             timed("stop", || writer.stop());
             timed("sync", || volume::sync(&dir).unwrap());
@@ -103,11 +107,13 @@ fn measure_first_round() {
     for _ in 0..1024 {
         file.write_all(&mib).unwrap();
     }
+
     volume::sync(&dir).unwrap();
     let mut source = BlockSender::open(&image, &dir).unwrap();
     timed("source, 1 GiB to nowhere", || {
         source.send_while(&mut std::io::sink(), &|| true).unwrap()
     });
+
     let mut source = BlockSender::open(&image, &dir).unwrap();
     let mut stream = Vec::with_capacity(1100 << 20);
     timed("source, 1 GiB to memory", || source.send_while(&mut stream, &|| true).unwrap());
@@ -130,6 +136,7 @@ fn measure_tracking_overhead() {
         file.sync_data().unwrap();
     };
     write();
+
     for _ in 0..3 {
         timed("50,000 requests", write);
         let source = BlockSender::open(&image, &dir).unwrap();
@@ -148,9 +155,11 @@ fn measure_replication() {
     for at in 0..2048_u32 {
         database.write_all(&at.to_le_bytes().repeat(1 << 18)).unwrap();
     }
+
     volume::sync(&dir).unwrap();
     let mut copy = LocalReplica::open(&place.dir("copy"), 3 << 30, ReplicaLink::default()).unwrap();
     let writer = Writer::start("database", &dir);
+
     for _ in 0..2 {
         let mut source = BlockSender::open(&image, &dir).unwrap();
         timed("resync", || crate::replication::resync(&mut source, &mut copy));
@@ -162,19 +171,23 @@ fn measure_replication() {
                 crate::replication::receive_and_commit(&mut copy, &round[..]).unwrap()
             });
             round.clear();
+
             let frozen = timed("freeze", || volume::freeze(&dir).unwrap());
             let rest = timed("last blocks", || source.send_final(&mut round, &frozen).unwrap());
             drop(frozen);
             timed("  received", || {
                 crate::replication::receive_and_commit(&mut copy, &round[..]).unwrap()
             });
+
             println!(
                 "{} KiB, and {} KiB while frozen",
                 sent.data_bytes >> 10,
                 rest.data_bytes >> 10
             );
+
             thread::sleep(Duration::from_secs(2));
         }
     }
+
     drop(writer);
 }

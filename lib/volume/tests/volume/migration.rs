@@ -31,6 +31,7 @@ fn content(dir: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, Vec<u8>)> {
         let name = path.strip_prefix(dir).unwrap().to_owned();
         found.insert(name, (about.ino(), about.mode(), about.nlink(), content));
     }
+
     found
 }
 
@@ -62,12 +63,15 @@ impl Transfer {
         self.source.send_final(&mut self.stream, &frozen).unwrap();
         self.target.apply(&self.stream[..]).unwrap();
         self.target.finish().unwrap();
+
         let (copy, mounted) = (place.path("copy"), place.dir("mounted-copy"));
         assert_eq!(fsck_errors(&copy), None);
         volume::mount(&copy, &mounted).unwrap();
+
         let source = content(dir);
         let target = content(&mounted);
         assert_eq!(source.keys().collect::<Vec<_>>(), target.keys().collect::<Vec<_>>());
+
         let different: Vec<_> = source
             .iter()
             .filter(|(path, about)| target[*path] != **about)
@@ -82,6 +86,7 @@ fn migrates_under_concurrent_writes() {
     let place = TestDir::new();
     let (image, dir) = place.volume(256 * MIB);
     fs::write(dir.join("still"), vec![7; 20 << 20]).unwrap();
+
     let writer = Writer::start("everything", &dir);
     let mut copying = Transfer::start(&place, &image, &dir);
     for round in 0..6 {
@@ -91,6 +96,7 @@ fn migrates_under_concurrent_writes() {
         copying.round(&should_continue);
         thread::sleep(Duration::from_millis(200));
     }
+
     writer.stop();
     copying.finish(&place, &dir);
 }
@@ -102,6 +108,7 @@ fn grows_during_migration() {
     let writer = Writer::start("everything", &dir);
     let mut copying = Transfer::start(&place, &image, &dir);
     copying.round(&|| true);
+
     let has_grown = grow(&image, 512 * MIB);
     fs::write(dir.join("large"), vec![3; if has_grown { 200 << 20 } else { 2 << 20 }]).unwrap();
     copying.round(&|| true);
@@ -118,13 +125,16 @@ fn resends_only_written_blocks() {
     let place = TestDir::new();
     let (image, dir) = place.volume(128 * MIB);
     fs::write(dir.join("file"), vec![1; 40 << 20]).unwrap();
+
     let mut copying = Transfer::start(&place, &image, &dir);
     assert!(copying.source.pending().unwrap() > 40 * MIB);
     assert!(copying.round(&|| true).data_bytes > 40 * MIB);
+
     let file = OpenOptions::new().write(true).open(dir.join("file")).unwrap();
     file.write_all_at(&[2; 8192], 20 * MIB).unwrap();
     let pending = copying.source.pending().unwrap();
     assert!((8192..MIB).contains(&pending), "{pending} bytes");
+
     copying.finish(&place, &dir);
 }
 
@@ -134,16 +144,19 @@ fn deleted_data_becomes_holes_in_copy() {
     let (image, dir) = place.volume(128 * MIB);
     fs::write(dir.join("file"), vec![1; 40 << 20]).unwrap();
     volume::sync(&dir).unwrap();
+
     let mut copying = Transfer::start(&place, &image, &dir);
     copying.round(&|| true);
     let disk_bytes = |image: &Path| image.metadata().unwrap().blocks() * 512;
     assert!(disk_bytes(&place.path("copy")) > 40 * MIB);
     fs::remove_file(dir.join("file")).unwrap();
     volume::sync(&dir).unwrap();
+
     // ext4 discards blocks some time after it has committed that they are free.
     wait_until("the image has shrunk", || disk_bytes(&image) < 40 * MIB);
     thread::sleep(Duration::from_millis(100));
     copying.round(&|| true);
     assert!(disk_bytes(&place.path("copy")) < 20 * MIB);
+
     copying.finish(&place, &dir);
 }

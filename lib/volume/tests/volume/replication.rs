@@ -35,10 +35,12 @@ impl BusyVolume {
         let (image, dir) = test_dir.volume(128 * MIB);
         fs::write(dir.join("still"), vec![7; 20 << 20]).unwrap();
         test_dir.dir("copy");
+
         let writers = ["numbers", "everything"].map(|program| Writer::start(program, &dir));
         let source = BlockSender::open(&image, &dir).unwrap();
         let in_use = Self { _writers: writers, source, dir, test_dir };
         wait_until("a number is synced", || in_use.synced() > 0);
+
         in_use
     }
 
@@ -70,16 +72,20 @@ impl BusyVolume {
         let copied =
             Command::new("cp").arg("--sparse=always").args([image, &other]).status().unwrap();
         assert!(copied.success());
+
         let _ = fs::create_dir(&dir);
         volume::mount(&other, &dir).unwrap();
         assert!(fs::read(dir.join("still")).unwrap() == vec![7; 20 << 20]);
+
         let numbers = fs::read(dir.join("numbers")).unwrap();
         volume::unmount(&dir).unwrap();
         assert_eq!(fsck_errors(&other), None);
+
         let (numbers, _) = numbers.as_chunks::<8>();
         for (at, found) in (0..).zip(numbers) {
             assert_eq!(number(found), at, "a number is missing");
         }
+
         numbers.len() as u64
     }
 }
@@ -126,6 +132,7 @@ fn replica_follows_busy_volume() {
     let mut volume = BusyVolume::start();
     let mut copy = volume.open_replica();
     resync(&mut volume.source, &mut copy);
+
     for _ in 0..4 {
         let synced = volume.synced();
         let taken = receive_all(&mut copy, &volume.snapshot());
@@ -143,6 +150,7 @@ fn interrupted_transfer_keeps_last_snapshot() {
     let mut volume = BusyVolume::start();
     let mut copy = volume.open_replica();
     copy.start_resync(None, &mut std::io::sink()).unwrap();
+
     // If the first snapshot is interrupted, the replica has no image.
     let first = volume.snapshot();
     copy.receive(&first[0][..]).unwrap();
@@ -157,21 +165,26 @@ fn interrupted_transfer_keeps_last_snapshot() {
 
     let image = copy.image().unwrap();
     let before = fs::read(&image).unwrap();
+
     // Interrupt in the middle of a round. Further rounds are then rejected.
     let second = volume.snapshot();
     copy.receive(&second[0][..second[0].len() / 2]).unwrap_err();
     assert!(matches!(copy.receive(&second[0][..]), Err(VolumeReplicaError::NotStarted { .. })));
     assert!(copy.image().is_some() && fs::read(&image).unwrap() == before);
+
     // Interrupt between two rounds.
     resync(&mut volume.source, &mut copy);
     copy.receive(&volume.snapshot()[0][..]).unwrap();
     drop(copy);
+
     let mut copy = volume.open_replica();
     assert!(copy.image().is_some() && fs::read(&image).unwrap() == before);
+
     // Replication resumes afterwards.
     resync(&mut volume.source, &mut copy);
     let synced = volume.synced();
     receive_all(&mut copy, &volume.snapshot());
+
     assert!(volume.numbers_in(&image) >= synced);
 }
 
@@ -181,6 +194,7 @@ fn killed_receiver_leaves_complete_snapshot() {
     let mut volume = BusyVolume::start();
     let mut copy = volume.open_replica();
     copy.start_resync(None, &mut std::io::sink()).unwrap();
+
     let mut numbers = volume.synced();
     receive_all(&mut copy, &volume.snapshot());
     for moment in ["undo", "holes"].map(|name| volume.test_dir.path("copy").join(name)) {
@@ -211,6 +225,7 @@ fn full_disk_leaves_replica_unchanged() {
     let disk = place.dir("disk");
     volume::create(&place.path("disk-image"), 64 * MIB).unwrap();
     volume::mount(&place.path("disk-image"), &disk).unwrap();
+
     let mut copy = LocalReplica::open(&disk, 96 * MIB, ReplicaLink::default()).unwrap();
     let mut source = BlockSender::open(&image, &dir).unwrap();
     let mut state = |copy: &mut LocalReplica| {
@@ -219,6 +234,7 @@ fn full_disk_leaves_replica_unchanged() {
         source.send_final(&mut round, &volume::freeze(&dir).unwrap()).unwrap();
         receive_and_commit(copy, &round[..])
     };
+
     fs::write(dir.join("one"), vec![1; 15 << 20]).unwrap();
     state(&mut copy).unwrap();
     let path = copy.image().unwrap();
@@ -230,6 +246,7 @@ fn full_disk_leaves_replica_unchanged() {
     let one = OpenOptions::new().write(true).open(dir.join("one")).unwrap();
     one.write_all_at(&vec![3; 15 << 20], 0).unwrap();
     fs::write(dir.join("two"), vec![2; 35 << 20]).unwrap();
+
     let error = state(&mut copy).unwrap_err();
     assert!(format!("{error:?}").contains("StorageFull"), "{error:?}");
     assert!(copy.image().is_some() && fs::read(&path).unwrap() == before);
@@ -237,6 +254,7 @@ fn full_disk_leaves_replica_unchanged() {
     fs::remove_file(dir.join("two")).unwrap();
     volume::sync(&dir).unwrap();
     wait_until("the image has shrunk", || image.metadata().unwrap().blocks() * 512 < 25 * MIB);
+
     assert!(state(&mut copy).unwrap().completes_snapshot);
 }
 
@@ -247,6 +265,7 @@ fn resync_sends_only_differences() {
     for name in ["still", "deleted"] {
         fs::write(dir.join(name), vec![7; 30 << 20]).unwrap();
     }
+
     let mut copy =
         LocalReplica::open(&place.dir("copy"), 128 * MIB, ReplicaLink::default()).unwrap();
     let state = |copy: &mut LocalReplica| {
@@ -255,11 +274,13 @@ fn resync_sends_only_differences() {
         let mut round = Vec::new();
         let frozen = volume::freeze(&dir).unwrap();
         source.send_final(&mut round, &frozen).unwrap();
+
         let taken = receive_and_commit(copy, &round[..]).unwrap();
         assert!(fs::read(&image).unwrap() == fs::read(copy.image().unwrap()).unwrap());
         taken.summary.data_bytes
     };
     assert!(state(&mut copy) > 60 * MIB);
+
     // Freezing and thawing writes a little.
     let sent = state(&mut copy);
     assert!(sent < MIB, "{sent} bytes");
@@ -269,11 +290,13 @@ fn resync_sends_only_differences() {
     let file = OpenOptions::new().write(true).open(dir.join("still")).unwrap();
     file.write_all_at(&[2; 8192], 20 * MIB).unwrap();
     volume::sync(&dir).unwrap();
+
     // ext4 discards blocks some time after it has committed that they are free.
     wait_until("the image has shrunk", || disk_bytes(&image) < 40 * MIB);
     thread::sleep(Duration::from_millis(100));
     let sent = state(&mut copy);
     assert!((8192..10 * MIB).contains(&sent), "{sent} bytes");
+
     assert!(disk_bytes(&copy.image().unwrap()) < 40 * MIB);
 }
 
@@ -284,11 +307,13 @@ fn group_commit_is_atomic() {
     let mut group = ["a", "b"].map(|name| {
         LocalReplica::open(&place.dir(name), 16 * MIB, ReplicaLink::default()).unwrap()
     });
+
     let send = |copy: &mut LocalReplica| {
         let mut round = Vec::new();
         send_at_rest(&image, copy, &mut round);
         assert!(copy.receive(&round[..]).unwrap().completes_snapshot);
     };
+
     let contents = |group: &[LocalReplica; 2]| {
         group.each_ref().map(|copy| fs::read(copy.image().unwrap()).unwrap())
     };
@@ -313,6 +338,7 @@ fn group_commit_is_atomic() {
     assert!(contents(&group) == [first.clone(), first]);
     group.iter_mut().for_each(send);
     LocalReplica::commit(&mut group).unwrap();
+
     assert!(contents(&group) == [second.clone(), second]);
 }
 

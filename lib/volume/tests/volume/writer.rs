@@ -69,6 +69,7 @@ fn everything() {
     for number in 0..3 {
         fs::create_dir_all(dir.join(number.to_string())).unwrap();
     }
+
     loop {
         let path = file(random(50));
         let result = match random(10) {
@@ -82,6 +83,7 @@ fn everything() {
             4 => fs::write(&path, vec![1; usize::try_from(random(100_000)).unwrap()]),
             _ => write_somewhere(&path),
         };
+
         let expected = [io::ErrorKind::NotFound, io::ErrorKind::AlreadyExists];
         assert!(
             result.as_ref().is_ok_and(|()| true) || expected.contains(&result.unwrap_err().kind())

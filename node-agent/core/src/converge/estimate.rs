@@ -128,9 +128,11 @@ impl Rates {
             self.read_rate =
                 mean(self.read_rate, rate(files.last_read_bytes, files.last_read_time));
         }
+
         if measured.sent_bytes < SAMPLE_BYTES_MIN {
             return;
         }
+
         let packed = measured.sent_bytes.saturating_mul(1000) / measured.link_bytes.max(1);
         self.compression_permille = packed.max(1000);
         let sample = rate(measured.sent_bytes, measured.sent_in);
@@ -159,6 +161,7 @@ impl Rates {
             .scan_time
             .saturating_add(time(files.read_bytes, self.read_rate))
             .saturating_add(time(files.send_bytes, bandwidth));
+
         let is_first = measured.dirtied_in.is_zero();
         FreezeEstimate {
             freeze: measured.fixed.saturating_add(memory).saturating_add(files),

@@ -57,6 +57,7 @@ fn explain(
             "raise bandwidth or downtimeBudget",
         )
     };
+
     format!(
         "not converged in {}: the freeze would take {} ({} of it fixed), but the budget is {}; \
          most of it is for {most}; {help}{or_timeout}, reduce the load, or force the freeze \

@@ -115,6 +115,7 @@ fn skips_throttling_that_costs_more_than_it_saves() {
     };
     assert_eq!(verdicts(20)[..3], ["send", "send", "freeze"]);
     assert_eq!(verdicts(100)[..3], ["send", "send", "freeze"]);
+
     assert_eq!(verdicts(200), ["send", "throttle", "throttle", "throttle"]);
 }
 
@@ -136,6 +137,7 @@ fn unchanged_pages_do_not_inflate_the_estimate() {
             sent_in: ms(20),
             ..RoundMeasurement::default()
         };
+
         PrecopyController::new(policy(), Some(10 * MB))
             .next(&measured, FreezeTrigger::WhenReady)
             .estimate
@@ -172,11 +174,13 @@ fn cancels_early_if_max_throttle_does_not_help() {
     let run = simulate(&busy, long_timeout, FreezeTrigger::WhenReady);
     assert_eq!((run.verdict, &run.throttles[..]), (PrecopyAction::Cancel, &THROTTLE_STEPS[..]));
     assert!(run.elapsed < ms(60_000) && run.reason.contains("did not help"), "{}", run.reason);
+
     assert_eq!(
         simulate(&busy, PrecopyPolicy { force: true, ..long_timeout }, FreezeTrigger::WhenReady)
             .verdict,
         PrecopyAction::Force
     );
+
     // At the last throttle step, each round shrinks the remaining data by 10%.
     let slowly = Task::memory_only(1000 * MB, 1000 * MB, 1800 * MB, 100 * MB, false);
     assert_eq!(
@@ -209,6 +213,7 @@ fn group_member_waits_for_group() {
     check(policy(), FreezeTrigger::Now, &[(0, 1000, 0, "freeze")]);
     check(policy(), FreezeTrigger::Wait, &[(60_000, 500, 5_000, "cancel")]);
     check(policy(), FreezeTrigger::Wait, &[(90_000, 0, 50, "cancel")]);
+
     check(
         PrecopyPolicy { force: true, ..policy() },
         FreezeTrigger::Wait,
@@ -305,12 +310,14 @@ fn simulate(task: &Task, policy: PrecopyPolicy, trigger: FreezeTrigger) -> Run {
         send_bytes: task.file,
         ..FileMeasurement::default()
     };
+
     let mut measured = RoundMeasurement {
         memory_bytes: task.memory,
         files,
         fixed: ms(40),
         ..RoundMeasurement::default()
     };
+
     let mut permille = 1000_u64;
     let mut throttles = Vec::new();
     for rounds in 0..100_000 {
@@ -341,6 +348,7 @@ fn simulate(task: &Task, policy: PrecopyPolicy, trigger: FreezeTrigger) -> Run {
         let left = (policy.timeout + GROUP_GRACE).saturating_sub(measured.elapsed);
         measured = round(task, &measured, permille, pause, left);
     }
+
     panic!("migration never finished: {task:?}");
 }
 
@@ -358,6 +366,7 @@ fn round(
     let sent = bytes(task.bandwidth, sending).min(before.pending_bytes());
     let written = |rate: u64, most: u64| bytes(rate * permille / 1000, round).min(most);
     let file = if task.file_dirty * permille / 1000 < MB { 0 } else { task.file };
+
     RoundMeasurement {
         elapsed: before.elapsed + round,
         memory_bytes: before.memory_bytes.saturating_sub(sent) + written(task.dirty, task.hot),
@@ -439,6 +448,7 @@ fn timeout_message_includes_measurements() {
     ] {
         assert!(files.contains(word), "{word}: {files}");
     }
+
     let task = Task::memory_only(1000 * MB, 500 * MB, 300 * MB, 118 * MB, true);
     let memory = simulate(&task, never, FreezeTrigger::WhenReady).reason;
     for word in ["most of it is for memory: ", "bandwidth", "--on-timeout force"] {
@@ -472,9 +482,11 @@ fn source_cancels_before_scheduler_deadline() {
     assert_eq!(within(true, Some(1_030_000)), ms(60_000), "the scheduler forces the freeze");
     assert_eq!(within(false, Some(2_000_000)), ms(60_000), "the leader's clock is ahead");
     assert_eq!(within(false, Some(900_000)), ms(15_000), "the leader's clock is behind");
+
     let short =
         PrecopyPolicy { timeout: ms(4_000), ..policy() }.end_before(Some(1_004_000), 1_000_000, MB);
     assert_eq!(short.timeout, ms(3_000));
+
     let slow = PrecopyPolicy { limit: Some(4 * MB), ..policy() }.end_before(
         Some(1_060_000),
         1_000_000,

@@ -135,11 +135,13 @@ fn task_starts_restarts_with_backoff_and_stops() {
     node.now_ms = 1_000;
     assert_eq!(node.step(&run), [InstanceAction::Start(task(1, DesiredState::Run))]);
     node.observe("redis-0@1", InstanceEvent::Started);
+
     let stop = assignment(&[task(1, DesiredState::Stop)], &[]);
     assert!(matches!(node.step(&stop)[..], [InstanceAction::Stop { .. }]));
     node.observe("redis-0@1", exit(0));
     assert_eq!(node.step(&stop), [InstanceAction::Remove]);
     node.observe("redis-0@1", InstanceEvent::Removed);
+
     assert_eq!(node.step(&stop), []);
 }
 
@@ -149,11 +151,13 @@ fn source_sends_once_and_thaws_only_after_abort() {
     let alone = assignment(&[task(1, DesiredState::Run)], &[]);
     node.step(&alone);
     node.observe("redis-0@1", InstanceEvent::Started);
+
     let reserved = assignment(
         &[task(1, DesiredState::Run)],
         &[migration(Side::Source, MigrationPhase::Reserved)],
     );
     assert_eq!(node.step(&reserved), []);
+
     let prepared = assignment(
         &[task(1, DesiredState::Run)],
         &[migration(Side::Source, MigrationPhase::Prepared)],
@@ -166,6 +170,7 @@ fn source_sends_once_and_thaws_only_after_abort() {
     node.observe("redis-0@1", InstanceEvent::ThawFailed { message: "CRIU holds it".into() });
     assert_eq!(node.step(&alone), [InstanceAction::Thaw], "a failed thaw is retried");
     node.observe("redis-0@1", InstanceEvent::Thawed);
+
     assert_eq!(node.step(&alone), []);
 }
 
@@ -174,6 +179,7 @@ fn source_is_removed_after_target_resumes() {
     let mut node = TestNode::default();
     node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
     node.observe("redis-0@1", InstanceEvent::Started);
+
     let prepared = assignment(
         &[task(1, DesiredState::Run)],
         &[migration(Side::Source, MigrationPhase::Prepared)],
@@ -181,15 +187,18 @@ fn source_is_removed_after_target_resumes() {
     node.step(&prepared);
     node.observe("redis-0@1", InstanceEvent::Sent { stats: MigrationStats::default() });
     assert_eq!(node.milestone(&prepared), Some(Milestone::Frozen));
+
     let committed = assignment(&[], &[migration(Side::Source, MigrationPhase::Committed)]);
     assert_eq!(node.milestone(&committed), None);
     assert_eq!(node.step(&committed), [InstanceAction::Retain]);
+
     let resumed = assignment(&[], &[migration(Side::Source, MigrationPhase::Resumed)]);
     assert_eq!(
         (node.milestone(&resumed), node.step(&resumed)),
         (None, vec![InstanceAction::Remove])
     );
     node.observe("redis-0@1", InstanceEvent::Removed);
+
     assert_eq!(node.milestone(&resumed), Some(Milestone::Cleaned));
 }
 
@@ -200,11 +209,13 @@ fn target_holds_until_commit() {
     assert!(matches!(node.step(&reserved)[..], [InstanceAction::Prepare(_)]));
     node.observe("redis-0@2", InstanceEvent::Prepared);
     assert_eq!(node.milestone(&reserved), Some(Milestone::Prepared));
+
     let frozen = assignment(&[], &[migration(Side::Target, MigrationPhase::Frozen)]);
     node.observe("redis-0@2", InstanceEvent::Receiving);
     node.observe("redis-0@2", InstanceEvent::Restored { steps: vec![] });
     assert_eq!(node.step(&frozen), []);
     assert_eq!(node.milestone(&frozen), Some(Milestone::Restored));
+
     let committed = assignment(
         &[task(2, DesiredState::Run)],
         &[migration(Side::Target, MigrationPhase::Committed)],
@@ -212,6 +223,7 @@ fn target_holds_until_commit() {
     assert_eq!(node.step(&committed), [InstanceAction::Release]);
     node.observe("redis-0@2", InstanceEvent::Released { steps: vec![], freeze_us: 7 });
     assert_eq!(node.milestone(&committed), Some(Milestone::Resumed));
+
     assert_eq!(node.step(&committed), []);
 }
 
@@ -220,6 +232,7 @@ fn target_accepts_stream_only_from_source() {
     let mut node = TestNode::default();
     let reserved = assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]);
     node.step(&reserved);
+
     let [source, other] = ["node-2", "node-3"].map(|name| name.parse().unwrap());
     let may = |node: &TestNode, from| {
         waiting_instance(&reserved, &node.observed, MigrationId(1), from).is_some()
@@ -228,6 +241,7 @@ fn target_accepts_stream_only_from_source() {
     node.observe("redis-0@2", InstanceEvent::Prepared);
     assert_eq!((may(&node, &source), may(&node, &other)), (true, false));
     node.observe("redis-0@2", InstanceEvent::Receiving);
+
     assert!(!may(&node, &source), "only one stream is accepted");
 }
 
@@ -236,6 +250,7 @@ fn exit_during_restore_fails_migration() {
     let mut node = TestNode::default();
     let reserved = assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]);
     node.step(&reserved);
+
     for event in [
         InstanceEvent::Prepared,
         InstanceEvent::Receiving,
@@ -244,12 +259,14 @@ fn exit_during_restore_fails_migration() {
     ] {
         node.observe("redis-0@2", event);
     }
+
     let frozen = assignment(&[], &[migration(Side::Target, MigrationPhase::Frozen)]);
     let failure = "the container exited".into();
     assert_eq!(
         (node.milestone(&frozen), node.step(&frozen)),
         (Some(Milestone::Failed { failure }), vec![])
     );
+
     assert_eq!(node.step(&assignment(&[], &[])), [InstanceAction::Remove]);
 }
 
@@ -281,11 +298,13 @@ fn second_migration_waits_for_cleanup_of_first() {
     let mut node = TestNode::default();
     node.step(&assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]));
     node.observe("redis-0@2", InstanceEvent::Prepared);
+
     let mut second = migration(Side::Target, MigrationPhase::Reserved);
     second.migration = MigrationId(2);
     let next = assignment(&[], &[second]);
     assert_eq!(node.step(&next), [InstanceAction::Remove]);
     node.observe("redis-0@2", InstanceEvent::Removed);
+
     assert!(matches!(node.step(&next)[..], [InstanceAction::Prepare(_)]));
 }
 
@@ -294,13 +313,16 @@ fn aborted_migration_thaws_before_next_starts() {
     let mut node = TestNode::default();
     node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
     node.observe("redis-0@1", InstanceEvent::Started);
+
     let first = migration(Side::Source, MigrationPhase::Prepared);
     node.step(&assignment(&[task(1, DesiredState::Run)], std::slice::from_ref(&first)));
     node.observe("redis-0@1", send_failed("cut", true));
+
     let second = MigrationAssignment { migration: MigrationId(2), ..first };
     let next = assignment(&[task(1, DesiredState::Run)], &[second]);
     assert_eq!(node.step(&next), [InstanceAction::Thaw]);
     node.observe("redis-0@1", InstanceEvent::Thawed);
+
     assert!(matches!(node.step(&next)[..], [InstanceAction::Send(_)]));
 }
 
@@ -317,6 +339,7 @@ fn exit_during_send_restarts_container() {
     node.observe("redis-0@1", exit(1));
     node.observe("redis-0@1", send_failed("gone", false));
     node.now_ms = 60_000;
+
     assert!(matches!(node.step(&run)[..], [InstanceAction::Start(_)]));
 }
 
@@ -327,6 +350,7 @@ fn restarted_target_reports_resumed() {
         &[task(2, DesiredState::Run)],
         &[migration(Side::Target, MigrationPhase::Committed)],
     );
+
     for (adopted, expected) in [
         (InstanceStage::Running, Some(Milestone::Resumed)),
         // The source waits for this report, and a completed task never runs again.
@@ -365,6 +389,7 @@ fn exit_before_resume_event_is_not_lost() {
         node.observe("redis-0@1", exit(1));
         node.observe("redis-0@1", event);
         node.now_ms = 60_000;
+
         assert_eq!(
             node.step(&run),
             [InstanceAction::Start(task(1, DesiredState::Run))],
@@ -379,14 +404,17 @@ fn late_events_do_not_affect_restart() {
     let run = assignment(&[task(1, DesiredState::Run)], &[]);
     node.step(&run);
     node.observe("redis-0@1", InstanceEvent::Started);
+
     node.observed
         .instances
         .get_mut(&"redis-0@1".parse().unwrap())
         .unwrap()
         .enter(InstanceStage::Releasing, 0);
+
     node.observe("redis-0@1", exit(1));
     node.now_ms = 60_000;
     assert!(matches!(node.step(&run)[..], [InstanceAction::Start(_)]));
+
     for late in [
         InstanceEvent::Released { steps: vec![], freeze_us: 7 },
         InstanceEvent::Restored { steps: vec![] },
@@ -401,11 +429,13 @@ fn failed_stop_removes_instance() {
     let mut node = TestNode::default();
     node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
     node.observe("redis-0@1", InstanceEvent::Started);
+
     let stop = assignment(&[task(1, DesiredState::Stop)], &[]);
     assert!(matches!(node.step(&stop)[..], [InstanceAction::Stop { .. }]));
     node.observe("redis-0@1", InstanceEvent::StopFailed { message: "no answer".into() });
     assert_eq!(node.step(&stop), [InstanceAction::Remove]);
     node.observe("redis-0@1", InstanceEvent::StopFailed { message: "late".into() });
+
     assert_eq!(node.step(&stop), []);
 }
 
@@ -414,11 +444,13 @@ fn copying() -> (TestNode, Assignment) {
     let mut node = TestNode::default();
     node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
     node.observe("redis-0@1", InstanceEvent::Started);
+
     let prepared = assignment(
         &[task(1, DesiredState::Run)],
         &[migration(Side::Source, MigrationPhase::Prepared)],
     );
     assert!(matches!(node.step(&prepared)[..], [InstanceAction::Send(_)]));
+
     (node, prepared)
 }
 
@@ -465,12 +497,14 @@ fn migration_waits_until_memory_is_filled() {
     node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
     node.observe("redis-0@1", InstanceEvent::Filling);
     node.observe("redis-0@1", InstanceEvent::Released { steps: vec![], freeze_us: 7 });
+
     let prepared = assignment(
         &[task(1, DesiredState::Run)],
         &[migration(Side::Source, MigrationPhase::Prepared)],
     );
     assert_eq!(node.step(&prepared), []);
     node.observe("redis-0@1", InstanceEvent::Filled);
+
     assert!(matches!(node.step(&prepared)[..], [InstanceAction::Send(_)]));
 }
 
@@ -479,9 +513,11 @@ fn back_to_back_migrations_report_filled() {
     let mut node = TestNode::default();
     node.step(&assignment(&[task(2, DesiredState::Run)], &[]));
     node.observe("redis-0@2", InstanceEvent::Started);
+
     let mut lent = migration(Side::Target, MigrationPhase::Resumed);
     lent.params.mode = MigrationMode::PostCopy;
     lent.params.dirty_tracking = DirtyTracking::WriteProtect;
+
     for (stage, expected) in [
         (InstanceStage::Running, Some(Milestone::Filled)),
         (InstanceStage::Copying, Some(Milestone::Filled)),
@@ -503,6 +539,7 @@ fn source_restarts_a_lost_container_only_after_the_abort() {
     killed.observe("redis-0@1", InstanceEvent::Started);
     killed.observe("redis-0@1", exit(137));
     killed.now_ms = 3_600_000;
+
     for mut node in [rebooted, killed] {
         assert_eq!(node.step(&migrating), []);
         assert!(matches!(node.milestone(&migrating), Some(Milestone::Failed { .. })));

@@ -49,11 +49,14 @@ impl ImageArchive {
             {
                 return Err(ImportError::NotAnImage);
             }
+
             if let Some(item) = stage_entry(&path, entry, staging)? {
                 items.insert(path, item);
             }
+
             Ok(())
         })?;
+
         Ok(Self(items))
     }
 
@@ -109,6 +112,7 @@ fn stage_entry(
         }
         return Ok(Some(ArchiveEntry::File(blob)));
     }
+
     let target = entry.link_name_bytes().map(|name| String::from_utf8_lossy(&name).into_owned());
     Ok(match target {
         Some(target) if kind.is_symlink() => Some(ArchiveEntry::Link(resolve_link(path, &target))),

@@ -47,6 +47,7 @@ impl ImageStore {
                 ImportError::Document { path: base.config_blob.digest.to_string(), cause }
             })?;
         add_layer(&mut configuration, &plain.finish().0, commit);
+
         let config = stage_json(&configuration, &mut staging)?;
         let layers: Vec<_> =
             base.layers.iter().map(|old| old.blob.clone()).chain([layer]).collect();
@@ -64,11 +65,13 @@ fn add_layer(configuration: &mut Value, diff_id: &Digest, commit: &CommitOptions
     // A history must have an entry for each layer.
     let blank = vec![json!({}); layers.len()];
     layers.push(json!(diff_id));
+
     let mut history =
         configuration["history"].as_array().filter(|old| !old.is_empty()).cloned().unwrap_or(blank);
     history.push(
         json!({ "created": commit.created, "created_by": commit.created_by, "comment": commit.comment }),
     );
     configuration["history"] = history.into();
+
     configuration["created"] = json!(commit.created);
 }

@@ -36,6 +36,7 @@ pub(super) fn find_images(
     let Some(images) = archive.document::<Vec<SavedImage>>(DOCKER_MANIFEST, staging)? else {
         return Ok(None);
     };
+
     let mut candidates = Vec::new();
     for image in images {
         let require = |path: &String| {
@@ -46,6 +47,7 @@ pub(super) fn find_images(
         let manifest = write_manifest(&config, &layers, staging)?;
         candidates.push(Candidate { manifest, names: image.repo_tags.unwrap_or_default() });
     }
+
     Ok(Some(candidates))
 }
 
@@ -76,6 +78,7 @@ pub(super) fn write_manifest(
         Ok((media_type, _)) => Ok(descriptor(media_type, layer)),
         Err(cause) => Err(ImportError::Entry { entry: layer.digest.to_string(), cause }),
     };
+
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": MediaType::ImageManifest,

@@ -38,12 +38,15 @@ pub(super) fn find_images(
         let names = docker_names.get(&config).cloned().unwrap_or_else(|| names(descriptor));
         candidates.push(Candidate { manifest, names });
     }
+
     if candidates.is_empty() && !index.manifests.is_empty() {
         return Err(ImportError::Platform { architecture: architecture.to_owned() });
     }
+
     for candidate in &candidates {
         reader.verify_blobs(&candidate.manifest)?;
     }
+
     Ok(Some(candidates))
 }
 
@@ -64,12 +67,14 @@ impl Reader<'_> {
         if depth > MAX_DEPTH {
             return Err(ImportError::Depth { digest: descriptor.digest.clone() });
         }
+
         let platform = descriptor.platform.as_ref();
         if platform.is_some_and(|platform| {
             platform.os != "linux" || platform.architecture != self.architecture
         }) {
             return Ok(None);
         }
+
         let blob = self.verified(&descriptor.digest, Some(descriptor.size))?;
         // Media types vary between image tools, so tell a manifest from an index by its fields.
         let document: ManifestOrIndex =
@@ -77,11 +82,13 @@ impl Reader<'_> {
         if let Some(config) = document.config {
             return Ok(Some((blob.digest, config.digest)));
         }
+
         for nested in document.manifests.iter().flatten() {
             if let Some(found) = self.resolve(nested, depth + 1)? {
                 return Ok(Some(found));
             }
         }
+
         Ok(None)
     }
 
@@ -93,11 +100,13 @@ impl Reader<'_> {
             config: Descriptor,
             layers: Vec<Descriptor>,
         }
+
         let blob = self.verified(manifest, None)?;
         let manifest: Manifest = parse_document(&blob_path(manifest), &blob, self.staging)?;
         for descriptor in std::iter::once(&manifest.config).chain(&manifest.layers) {
             self.verified(&descriptor.digest, Some(descriptor.size))?;
         }
+
         Ok(())
     }
 
@@ -108,6 +117,7 @@ impl Reader<'_> {
             .staging
             .find(digest)
             .map_err(|cause| ImportError::Entry { entry: path.clone(), cause })?;
+
         // Prefer the archive's copy, so that a corrupt archive is rejected even by a node that
         // already has the blob.
         let blob = self.archive.find(&path).or(known);
@@ -115,6 +125,7 @@ impl Reader<'_> {
         if blob.digest != *digest {
             return Err(ImportError::WrongDigest { entry: path, actual: blob.digest });
         }
+
         match size {
             Some(expected) if expected != blob.size => {
                 Err(ImportError::WrongSize { entry: path, expected, actual: blob.size })
@@ -127,6 +138,7 @@ impl Reader<'_> {
 fn names(descriptor: &Descriptor) -> Vec<String> {
     let annotation =
         |key| descriptor.annotations.as_ref().and_then(|annotations| annotations.get(key));
+
     // A value without a separator is only a tag, which can't serve as an image name.
     let full = |name: &&String| name.contains([':', '/', '@']);
     annotation(FULL_NAME)

@@ -43,10 +43,12 @@ impl<'s> Staging<'s> {
             self.bytes_left,
         ));
         io::copy(&mut reader, &mut file)?;
+
         let (digest, size) = reader.finish();
         self.bytes_left -= size;
         file.persist(self.dir.path().join(digest.hex())).map_err(|error| error.error)?;
         self.sizes.insert(digest.clone(), size);
+
         Ok(Blob { digest, size })
     }
 

@@ -17,6 +17,7 @@ impl ImageFiles<'_> {
         if !self.metadata(from).is_some_and(|found| found.is_dir()) {
             return Ok(());
         }
+
         let (reader, writer) = io::pipe().map_err(LayerError::Prepare)?;
         thread::scope(|scope| {
             let packing = scope.spawn(|| self.pack(&self.resolve(from, &[]), writer));
@@ -46,10 +47,12 @@ impl ImageFiles<'_> {
                 }
                 left.extend(children);
             }
+
             if kind.is_dir() || kind.is_file() || kind.is_symlink() {
                 archive.append_path_with_name(top, &path)?;
             }
         }
+
         archive.finish()
     }
 }

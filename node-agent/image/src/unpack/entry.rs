@@ -84,6 +84,7 @@ pub(super) fn read_kind(entry: &tar::Entry<'_, impl Read>) -> Result<EntryKind, 
             .filter(|name| !name.is_empty())
             .ok_or(EntryError::Field { field: "link" })
     };
+
     Ok(match header.entry_type() {
         EntryType::Directory => EntryKind::Directory,
         // Old archives mark a directory only by a trailing slash.
@@ -121,6 +122,7 @@ pub(super) fn read_metadata(
         Some((std::ffi::OsStr::from_bytes(name).to_owned(), value.to_owned()))
     };
     let raw = header.as_old();
+
     Ok(EntryMetadata {
         uid: id(or_zero(&raw.uid, header.uid()), records, "uid")?,
         gid: id(or_zero(&raw.gid, header.gid()), records, "gid")?,
@@ -172,6 +174,7 @@ fn parse_time(text: &str) -> Option<Timespec> {
     let digits: String = fraction.chars().chain(std::iter::repeat('0')).take(9).collect();
     let seconds: i64 = seconds.parse().ok()?;
     let nanos: i64 = digits.parse().ok().filter(|nanos| *nanos >= 0)?;
+
     let (tv_sec, tv_nsec) = if text.starts_with('-') && nanos > 0 {
         (seconds.checked_sub(1)?, NANOS_PER_SECOND - nanos)
     } else {
@@ -195,6 +198,7 @@ mod tests {
         ] {
             assert_eq!(relative_path(path.as_bytes()).expect(path), Path::new(expected));
         }
+
         for path in ["..", "../a", "a/../../b", "a/..", "/.."] {
             assert!(matches!(relative_path(path.as_bytes()), Err(EntryError::Outside)), "{path}");
         }
@@ -211,6 +215,7 @@ mod tests {
         for (text, tv_sec, tv_nsec) in table {
             assert_eq!(parse_time(text), Some(Timespec { tv_sec, tv_nsec }), "{text}");
         }
+
         for text in ["", "x", "1.x", "1.-5"] {
             assert_eq!(parse_time(text), None, "{text}");
         }

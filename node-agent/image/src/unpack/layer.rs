@@ -66,9 +66,11 @@ impl Unpacker {
                 .opaque_parent(&location)
                 .map_err(io_error("make the directory opaque"));
         }
+
         if name.starts_with(AUFS_PREFIX) {
             return Ok(());
         }
+
         match name.strip_prefix(WHITEOUT_PREFIX) {
             Some(hidden) => self.apply_whiteout(&path, hidden),
             None => self.create(&path, entry, &records),
@@ -94,6 +96,7 @@ impl Unpacker {
         if entry.header().entry_type().is_pax_global_extensions() {
             return Ok(());
         }
+
         let node = read_kind(entry)?;
         let metadata = read_metadata(entry.header(), records)?;
         let location = self.tree.locate(path).map_err(io_error("resolve the parent directory"))?;
@@ -116,10 +119,12 @@ impl Unpacker {
             // A hard link shares the metadata that its target already has.
             EntryKind::HardLink { target } => return self.link(&location, target),
         }
+
         let is_symlink = matches!(node, EntryKind::Symlink { .. });
         location
             .set_metadata(&metadata, is_symlink)
             .map_err(io_error("set owner, mode and attributes"))?;
+
         location.set_time(metadata.modified).map_err(io_error("set the modification time"))
     }
 
@@ -142,6 +147,7 @@ impl Unpacker {
         };
         let actual = written.map_err(io_error("write the file"))?;
         self.bytes_left = self.bytes_left.saturating_sub(actual);
+
         if actual == expected { Ok(()) } else { Err(EntryError::Truncated { expected, actual }) }
     }
 
@@ -167,6 +173,7 @@ mod tests {
         header.set_size(5);
         header.set_mode(0o644);
         header.set_cksum();
+
         for (content, is_whole) in [("hello", true), ("hell", false)] {
             let layer = header.as_bytes().chain(content.as_bytes());
             let dir = tempfile::tempdir().unwrap();

@@ -32,6 +32,7 @@ pub(super) fn write_segments(
         Some(b"0") | None => recorded_map(records).ok_or_else(malformed)?,
         Some(_) => return Err(malformed()),
     };
+
     let mut end = 0;
     for part in map.chunks(2) {
         let &[offset, length] = part else { return Err(malformed()) };
@@ -40,10 +41,12 @@ pub(super) fn write_segments(
             .filter(|to| offset >= end && *to <= size)
             .ok_or_else(malformed)?;
         file.seek(SeekFrom::Start(offset))?;
+
         if io::copy(&mut content.take(length), file)? != length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
+
     file.set_len(size)
 }
 
@@ -57,6 +60,7 @@ pub(super) fn write_without_zeros(content: &mut impl Read, file: &File) -> io::R
         if count == 0 {
             return file.set_len(size).map(|()| size);
         }
+
         for block in buffer[..count].chunks(ZEROS.len()) {
             if !ZEROS.starts_with(block) {
                 file.write_all_at(block, size)?;
@@ -87,6 +91,7 @@ fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
                 line.push(byte);
                 continue;
             }
+
             numbers.push(number(&line).ok_or_else(malformed)?);
             line.clear();
             if numbers.len() as u64 > numbers[0].saturating_mul(2) {
@@ -94,6 +99,7 @@ fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
             }
         }
     }
+
     Err(malformed())
 }
 

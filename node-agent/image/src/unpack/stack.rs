@@ -54,6 +54,7 @@ impl ImageStore {
         if top.is_dir() {
             return Ok(());
         }
+
         let _shared = self.lock_shared()?;
         let lock =
             self.tmp_dir().join(top.file_name().unwrap_or_default()).with_extension("implied");
@@ -61,6 +62,7 @@ impl ImageStore {
         if top.is_dir() {
             return Ok(());
         }
+
         let new = self.new_layer(name, limits)?;
         write_implied(layers, LayerTree::new(&new.root())?)?;
         new.publish()
@@ -108,8 +110,10 @@ fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
         };
         let location = tree.locate(&path)?;
         tree.directory(&location)?;
+
         created.push((path, directory_metadata(listed)?));
     }
+
     // Set metadata last: creating a directory would inherit its parent's ACL and change its
     // parent's mtime.
     created.iter().try_for_each(|(path, metadata)| {
@@ -137,6 +141,7 @@ fn implied_directories(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
             }
         })?;
     }
+
     paths.remove(Path::new(""));
     Ok(paths)
 }
@@ -148,6 +153,7 @@ fn directory_metadata(dir: &Path) -> io::Result<EntryMetadata> {
         let length = lgetxattr(dir, name, &mut value[..]).ok()?;
         Some((OsString::from(name), value[..length].to_vec()))
     };
+
     Ok(EntryMetadata {
         uid: found.uid(),
         gid: found.gid(),

@@ -76,11 +76,13 @@ impl LayerTree {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(TreeLocation { parent: Rc::clone(&self.root), name: ".".into() });
         };
+
         if let Some((last, fd)) = &self.last_parent
             && last == parent
         {
             return Ok(TreeLocation { parent: Rc::clone(fd), name: name.to_owned() });
         }
+
         let fd = Rc::new(self.ensure_directories(parent)?);
         self.last_parent = Some((parent.to_owned(), Rc::clone(&fd)));
         Ok(TreeLocation { parent: fd, name: name.to_owned() })
@@ -114,6 +116,7 @@ impl LayerTree {
             Err(cause) if is_missing(&cause) => {}
             result => return result,
         }
+
         let mut prefix = PathBuf::new();
         for component in path.components() {
             let parent = Rc::new(self.resolve(&prefix)?);
@@ -125,6 +128,7 @@ impl LayerTree {
                 self.locate(Path::new(""))?.mark(HAS_IMPLIED)?;
             }
         }
+
         self.resolve(path)
     }
 
@@ -220,12 +224,14 @@ impl LayerTree {
             } else {
                 self.locate_existing(&path)
             };
+
             // A later entry may have replaced the directory or one of its ancestors.
             match location.and_then(|location| location.set_time(modified)) {
                 Err(cause) if is_missing(&cause) => {}
                 set => set?,
             }
         }
+
         Ok(())
     }
 
@@ -283,6 +289,7 @@ impl TreeLocation {
             Err(Errno::NOENT) => return Ok(ExistingFile::Absent),
             Err(cause) => return Err(cause.into()),
         };
+
         Ok(match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => ExistingFile::Directory,
             FileType::CharacterDevice if stat.st_rdev == makedev(0, 0) => ExistingFile::Whiteout,
@@ -297,6 +304,7 @@ impl TreeLocation {
         if whiteout {
             unlinkat(&*self.parent, &self.name, AtFlags::empty())?;
         }
+
         mkdirat(&*self.parent, &self.name, Mode::from_raw_mode(IMPLIED_MODE))?;
         // mkdir(2) applies the umask, so set the mode explicitly.
         chmodat(&*self.parent, &self.name, Mode::from_raw_mode(IMPLIED_MODE), AtFlags::empty())?;
@@ -321,10 +329,12 @@ impl TreeLocation {
         let uid = Uid::from_raw(metadata.uid);
         let gid = Gid::from_raw(metadata.gid);
         chownat(&*self.parent, &self.name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
+
         if !is_symlink {
             let mode = Mode::from_raw_mode(RawMode::from(metadata.mode));
             chmodat(&*self.parent, &self.name, mode, AtFlags::empty())?;
         }
+
         for (name, value) in &metadata.xattrs {
             match lsetxattr(self.path(), name, value, XattrFlags::empty()) {
                 // Linux doesn't allow `user.` xattrs on symlinks and devices, but archives from
@@ -333,6 +343,7 @@ impl TreeLocation {
                 set => set?,
             }
         }
+
         Ok(())
     }
 

@@ -63,9 +63,11 @@ impl KernelCache {
             }
             return Ok(Self::Native);
         }
+
         if !is_tmpfs(Path::new(FALLBACK_DIR)) {
             return Ok(Self::Native);
         }
+
         let cache = fallback_path(program);
         if !trusted_cache_exists(&cache).path_context("check", &cache)? {
             let tmpfs = || c"tmpfs".to_owned();
@@ -74,6 +76,7 @@ impl KernelCache {
             let found = probe(program, Some(private_run))?;
             write_atomically(&cache, &found).path_context("write", &cache)?;
         }
+
         // The bind mount needs an existing target. The file stays empty: any other CRIU treats it
         // as an outdated cache and removes it.
         let mount_point = OpenOptions::new().append(true).create(true).mode(0o600).open(KDAT_PATH);
@@ -113,6 +116,7 @@ fn probe(program: &Path, mount: Option<ChildMount>) -> Result<Vec<u8>, KernelCac
     setup.mounts.extend(mount);
     let mut session = CriuSession::start(program, setup)?;
     session.call(&feature_check())?;
+
     // Read through the root of the still-running CRIU process, because it may have a private
     // `/run`.
     let path = format!("/proc/{}/root{KDAT_PATH}", session.pid());

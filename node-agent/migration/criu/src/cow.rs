@@ -44,6 +44,7 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
     if paths.len() < 2 {
         return Ok(());
     }
+
     let malformed = |path: &Path| ImagePatchError::Malformed {
         path: path.to_owned(),
         reason: "malformed mapping",
@@ -53,6 +54,7 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
     for path in &paths {
         collect(&read(path)?, &mut offsets).map_err(|_| malformed(path))?;
     }
+
     let conflicts = offsets.into_iter().filter(|(_, all)| all.len() > 1);
     let ranks: Ranks = conflicts
         .flat_map(|(key, all)| all.into_iter().map(move |offset| (key, offset)).zip(0..))
@@ -61,6 +63,7 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
         let image = with_distinct_file_ids(&read(path)?, &ranks).map_err(|_| malformed(path))?;
         fs::write(path, image).path_context("write CRIU image", path)?;
     }
+
     Ok(())
 }
 
@@ -85,6 +88,7 @@ fn with_distinct_file_ids(image: &[u8], ranks: &Ranks) -> Result<Vec<u8>, Malfor
         }
         mappings.push(mapping.encode());
     }
+
     memory.set_bytes(MAPPINGS, mappings);
     Ok([&image[..MAGIC_BYTES], &wire::encode_body(&[memory])].concat())
 }

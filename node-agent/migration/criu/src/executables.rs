@@ -19,6 +19,7 @@ pub fn separate_from_paths(images: &Path) -> Result<(), ImagePatchError> {
     if readable_ids.is_empty() {
         return Ok(());
     }
+
     let switch = |memory: &mut RawMessage<'_>| {
         if let Some(id) = readable_ids.get(&memory.number(EXECUTABLE)?) {
             memory.set_numbers(EXECUTABLE, [*id]);
@@ -50,6 +51,7 @@ fn add_readable_copies(
             copies.push(regular_entry(last_id, &regular));
         }
     }
+
     files.extend(copies);
     Ok(())
 }

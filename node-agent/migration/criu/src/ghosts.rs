@@ -75,6 +75,7 @@ fn ghost(path: &Path, image: &[u8]) -> Result<Ghost, MalformedMessage> {
         let time = header.message(field)?;
         Ok::<_, MalformedMessage>([time.long(TIME_SECONDS)?, time.long(TIME_MICROSECONDS)?])
     };
+
     // The kernel's encoding, which has the minor number in the low 20 bits.
     let device = header.number(GHOST_DEVICE)?;
     Ok(Ghost {
@@ -138,12 +139,14 @@ pub fn use_stand_ins(
         }
         Ok(())
     })?;
+
     let suffixes: Vec<String> = ids.iter().map(|id| format!(".{id}")).collect();
     edit_entries(&images.join("files.img"), |files| {
         let name = |suffix: &str| [path.as_os_str().as_encoded_bytes(), suffix.as_bytes()].concat();
         files.extend(ids.iter().zip(&suffixes).map(|(id, suffix)| regular_file(*id, name(suffix))));
         Ok(())
     })?;
+
     Ok(suffixes)
 }
 
@@ -152,9 +155,11 @@ fn regular_file(id: u32, name: Vec<u8>) -> RawMessage<'static> {
     for field in OWNER_FIELDS {
         owner.set_numbers(field, [0]);
     }
+
     for (field, number) in [(ID, id), (FLAGS, 0), (OFFSET, 0)] {
         regular.set_numbers(field, [number]);
     }
+
     regular.set_bytes(REGULAR_OWNER, [owner.encode()]);
     regular.set_bytes(REGULAR_NAME, [name]);
     files::regular_entry(id, &regular)

@@ -101,6 +101,7 @@ pub fn clear_parent_death_signals(images: &Path) -> Result<(), ImagePatchError> 
             Ok(())
         })?;
     }
+
     Ok(())
 }
 
@@ -180,15 +181,18 @@ fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {
     if start + entry.len() != image.len() {
         return Err("entry length mismatch");
     }
+
     let mut namespace =
         UserNamespace::decode(entry).map_err(|_| "malformed user namespace entry")?;
     // prost drops unknown fields, which would hide them from image validation.
     if namespace.encoded_len() < entry.len() {
         return Err("unknown field in the user namespace entry");
     }
+
     for map in [&mut namespace.uid_map, &mut namespace.gid_map] {
         shift(map, base).ok_or("ID map is not a single contiguous container range")?;
     }
+
     Ok([&image[..MAGIC_BYTES], &join_body([namespace.encode_to_vec()])].concat())
 }
 
@@ -241,6 +245,7 @@ fn patch(
     let mut image = before.clone();
     edit(&mut image)
         .map_err(|reason| ImagePatchError::Malformed { path: path.to_owned(), reason })?;
+
     if image == before {
         Ok(())
     } else {
@@ -264,6 +269,7 @@ fn network_id(image: &[u8]) -> Result<usize, &'static str> {
     if start + entry.len() != image.len() {
         return Err("entry length mismatch");
     }
+
     let (ids, length) =
         field(entry, ROOT_IDS, WireType::LengthDelimited).ok_or("missing root_ids")?;
     let (network, _) =
@@ -310,12 +316,14 @@ fn field(message: &[u8], wanted: u32, wanted_wire: WireType) -> Option<(usize, u
             WireType::ThirtyTwoBit => 4,
             WireType::StartGroup | WireType::EndGroup => return None,
         };
+
         let start = message.len() - rest.len();
         rest = rest.get(length..)?;
         if tag == wanted && wire == wanted_wire {
             return Some((start, length));
         }
     }
+
     None
 }
 
@@ -352,6 +360,7 @@ mod tests {
             let entries: Vec<u8> = kinds.iter().flat_map(|kind| entry(*kind)).collect();
             [b"MAGIMAGI".as_slice(), &entries].concat()
         };
+
         for (kinds, expected) in [
             (vec![], false),
             (vec![Some(1), Some(1)], false),
@@ -360,6 +369,7 @@ mod tests {
         ] {
             assert_eq!(contains_link_remap(&image(&kinds)), Ok(expected), "{kinds:?}");
         }
+
         assert!(contains_link_remap(&image(&[Some(1)])[..13]).is_err());
     }
 
@@ -375,11 +385,13 @@ mod tests {
         };
         assert_eq!(with_ids(&image(100), 2_000_000).unwrap(), image(2_000_000));
         assert_eq!(with_ids(&image(100), 100).unwrap(), image(100));
+
         let two =
             UserNamespace { uid_map: [map(1), map(2)].concat(), gid_map: map(1) }.encode_to_vec();
         let two = [b"MAGIMAGI".as_slice(), &u32::try_from(two.len()).unwrap().to_le_bytes(), &two]
             .concat();
         assert!(with_ids(&two, 5).is_err());
+
         assert!(with_ids(&image(1)[..20], 5).is_err());
     }
 
@@ -408,6 +420,7 @@ mod tests {
         assert_eq!(parent_death_signal(&image), Ok(Some((image.len() - 1, 1))));
         assert_eq!(parent_death_signal(&with(b"\x18\x00")), Ok(None));
         assert_eq!(parent_death_signal(&entry(b"\x08\x01")), Err("missing thread_core"));
+
         let mut number = *b"\x89\x01";
         clear(&mut number);
         assert_eq!(decode_varint(&mut number.as_slice()), Ok(0));

@@ -85,9 +85,11 @@ impl Jail {
         {
             jail.bind(path, path, BindMode::ReadOnly)?;
         }
+
         for path in KERNEL_PATHS.iter().map(Path::new) {
             jail.bind(path, path, BindMode::NonRecursive)?;
         }
+
         Ok(jail)
     }
 
@@ -98,9 +100,11 @@ impl Jail {
         for point in at.ancestors().filter(|point| point.parent().is_some()) {
             self.mount_points.insert((text(point)?, point != at || source.is_dir()));
         }
+
         let source =
             [OLD_ROOT.to_bytes(), source.canonicalize()?.as_os_str().as_encoded_bytes()].concat();
         self.binds.insert(text(&at)?, (CString::new(source)?, mode));
+
         Ok(())
     }
 
@@ -115,6 +119,7 @@ impl Jail {
         mkdir(OLD_ROOT, Mode::RWXU)?;
         pivot_root(c".", OLD_ROOT)?;
         self.create_mount_points()?;
+
         for (at, (source, mode)) in &self.binds {
             let source = source.as_c_str();
             let at = at.as_c_str();
@@ -127,6 +132,7 @@ impl Jail {
                 BindMode::Recursive => mount_bind_recursive(source, at)?,
             }
         }
+
         unmount(OLD_ROOT, UnmountFlags::DETACH)?;
         Ok(rmdir(OLD_ROOT)?)
     }
@@ -142,6 +148,7 @@ impl Jail {
                 mknodat(CWD, point.as_c_str(), FileType::RegularFile, Mode::empty(), 0)?;
             }
         }
+
         umask(before);
         Ok(())
     }

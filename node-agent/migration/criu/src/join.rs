@@ -222,6 +222,7 @@ impl CloneTracee {
         };
         ptrace::set_registers(self.pid, &call)?;
         next_syscall_stop(self.pid)?;
+
         let result = i32::try_from(next_syscall_stop(self.pid)?.rax.cast_signed())
             .map_err(io::Error::other)?;
         if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(result) }

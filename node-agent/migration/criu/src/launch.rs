@@ -120,6 +120,7 @@ impl Criu {
         for &(path, how) in binds {
             jail.bind(path, path, how).path_context("give CRIU access to", path)?;
         }
+
         let mut setup = environment.setup()?;
         setup.jail = Some(jail);
         CriuSession::start(&self.program, setup)
@@ -140,6 +141,7 @@ impl Criu {
         if version < CRIU_VERSION_MIN {
             return Err(CriuError::TooOld { program: self.program.clone(), version });
         }
+
         session.call(&feature_check()).map_err(query_error)?;
         Ok(version)
     }

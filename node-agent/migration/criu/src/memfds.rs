@@ -70,6 +70,7 @@ pub fn make_external(
     if keys.is_empty() || !path.exists() {
         return Ok(found);
     }
+
     edit_entries(&path, |entries| {
         for entry in std::mem::take(entries) {
             let key = memfd_key(entry.long(INODE_NUMBER)?, entry.has(INODE_HUGE_PAGES));
@@ -82,22 +83,26 @@ pub fn make_external(
         }
         Ok(())
     })?;
+
     let mut files = BTreeSet::new();
     edit_entries(&images.join("files.img"), |entries| {
         entries
             .iter_mut()
             .try_for_each(|entry| convert_file(entry, &key_of_id).map(|id| files.extend(id)))
     })?;
+
     for path in images_named(images, "fdinfo-")? {
         edit_entries(&path, |entries| {
             entries.iter_mut().try_for_each(|fd| convert_descriptor(fd, &files))
         })?;
     }
+
     for path in images_named(images, "mm-")? {
         edit_entries(&path, |entries| {
             entries.iter_mut().try_for_each(|memory| convert_mappings(memory, &files))
         })?;
     }
+
     Ok(found)
 }
 
@@ -119,6 +124,7 @@ fn convert_file(
     if entry.number(ENTRY_KIND)? != KIND_MEMFD {
         return Ok(None);
     }
+
     let memfd = entry.message(ENTRY_MEMFD)?;
     let Some(key) = key_of_id.get(&memfd.long(MEMFD_INODE_ID)?) else { return Ok(None) };
     let id = memfd.long(ID)?;
@@ -126,12 +132,14 @@ fn convert_file(
     for field in [ID, FLAGS, OFFSET] {
         regular.set_long(field, memfd.long(field)?);
     }
+
     regular.set_bytes(REGULAR_OWNER, [memfd.bytes(MEMFD_OWNER)?]);
     regular.set_bytes(REGULAR_NAME, [inherit_key(*key)]);
     regular.set_numbers(REGULAR_IS_EXTERNAL, [1]);
     entry.set_numbers(ENTRY_KIND, [KIND_REGULAR]);
     entry.set_numbers(ENTRY_MEMFD, []);
     entry.set_bytes(ENTRY_REGULAR, [regular.encode()]);
+
     Ok(Some(id))
 }
 
@@ -158,6 +166,7 @@ fn convert_mappings(
         }
         mappings.push(mapping.encode());
     }
+
     memory.set_bytes(MAPPINGS, mappings);
     Ok(())
 }

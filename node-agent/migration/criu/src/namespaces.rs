@@ -47,6 +47,7 @@ impl CriuEnvironment {
         if dir.exists() {
             fs::remove_dir_all(dir)?;
         }
+
         fs::create_dir(dir)?;
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
         for entry in fs::read_dir(&namespaces)? {
@@ -58,8 +59,10 @@ impl CriuEnvironment {
                 format!("../../self/fd/{}", namespace.as_raw_fd()),
                 dir.join(entry.file_name()),
             )?;
+
             self.inherit.push(namespace.into());
         }
+
         self.mounts.push(bind(dir, &namespaces)?);
         Ok(())
     }

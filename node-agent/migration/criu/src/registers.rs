@@ -24,11 +24,13 @@ fn remove_from(core: &mut RawMessage<'_>) -> Result<(), MalformedMessage> {
     if !core.has(CORE_REGISTERS) {
         return Ok(());
     }
+
     let mut registers = core.message(CORE_REGISTERS)?;
     let mut fpu = registers.message(REGISTERS_FPU)?;
     fpu.set_numbers(FPU_XSAVE, []);
     registers.set_bytes(REGISTERS_FPU, [fpu.encode()]);
     core.set_bytes(CORE_REGISTERS, [registers.encode()]);
+
     Ok(())
 }
 

@@ -219,6 +219,7 @@ impl CriuSession {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr.try_clone()?);
         setup.inherit.push(theirs);
         sys::prepare(&mut command, setup);
+
         let child = command.spawn()?;
         let process = pidfd(child.id().cast_signed())?;
         Ok(Self {
@@ -345,12 +346,14 @@ impl CriuSession {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let Some(socket) = &self.socket else { return Ok(None) };
+
         let [has_message, _] =
             wait_either(socket, &self.process).context("wait for CRIU's response")?;
         // A message that CRIU sent before exiting is still received.
         if !has_message {
             return Ok(None);
         }
+
         let received = retry_on_intr(|| {
             recvmsg(
                 socket,
@@ -359,6 +362,7 @@ impl CriuSession {
                 RecvFlags::CMSG_CLOEXEC,
             )
         });
+
         let received = match received {
             Err(Errno::CONNRESET | Errno::PIPE) => return Ok(None),
             received => received.context("read CRIU's response")?,
@@ -369,6 +373,7 @@ impl CriuSession {
         if received.flags.contains(ReturnFlags::TRUNC) {
             return Err(OsError::new("read CRIU's response", Errno::MSGSIZE).into());
         }
+
         let fd = control.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
             _ => None,
@@ -394,6 +399,7 @@ impl CriuSession {
         // So poll the pidfd and call wait only after CRIU has exited.
         let mut ended = [PollFd::new(&self.process, PollFlags::IN)];
         let _ended = retry_on_intr(|| poll(&mut ended, None));
+
         match self.child.wait() {
             Ok(status) => ExitStatus::to_string(&status),
             // The shim reaps all its children centrally and may have reaped CRIU first.

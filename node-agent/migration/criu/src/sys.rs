@@ -63,15 +63,18 @@ impl ChildSetup {
         for fd in &self.inherit {
             fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty()))?;
         }
+
         if let Some(network) = &self.network {
             setns(network, CloneFlags::CLONE_NEWNET)?;
         }
+
         if let Some(cgroups) = &self.cgroups {
             enter(&cgroups.root_procs)?;
             let made = unshare(CloneFlags::CLONE_NEWCGROUP);
             enter(&cgroups.original_procs)?;
             made?;
         }
+
         if !self.mounts.is_empty() || self.jail.is_some() {
             unshare(CloneFlags::CLONE_NEWNS)?;
             mount(
@@ -84,6 +87,7 @@ impl ChildSetup {
             self.mounts.iter().try_for_each(ChildMount::perform)?;
             self.jail.iter().try_for_each(Jail::enter)?;
         }
+
         Ok(())
     }
 }
@@ -95,6 +99,7 @@ impl ChildMount {
         if let Some(kind) = self.kind.as_deref() {
             return Ok(mount(Some(source), target, Some(kind), MsFlags::empty(), None::<&str>)?);
         }
+
         // Unlike mount(2), these calls can put one symlink over another.
         let flags = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC

@@ -231,6 +231,7 @@ fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
             return None;
         }
     };
+
     Some((field, value))
 }
 

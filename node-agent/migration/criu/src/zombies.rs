@@ -64,12 +64,14 @@ fn patch(
         let pid = process.number(PID)?;
         let session = process.number(SESSION)?;
         memberships.insert(pid, (process.number(GROUP)?, session));
+
         let Some(&(group, inherited)) = memberships.get(&process.number(PARENT)?) else { continue };
         if session != pid && session != inherited && is_zombie(session) && is_zombie(pid) {
             process.set_numbers(GROUP, [group]);
             process.set_numbers(SESSION, [inherited]);
         }
     }
+
     Ok(())
 }
 

@@ -34,6 +34,7 @@ impl TreePolicy {
         if self.purpose == TreePurpose::PlainFiles && !is_plain_file(entry) {
             return Some("must be a regular file without setuid or setgid bits".to_owned());
         }
+
         match entry.kind() {
             // The link target was already checked, and a hard link entry has no metadata of its
             // own.
@@ -50,6 +51,7 @@ impl TreePolicy {
             | EntryKind::Socket
             | EntryKind::Unknown => {}
         }
+
         // A log or CRIU image may have inherited its group from a directory on the source node.
         let mut ids = [entry.uid]
             .into_iter()
@@ -59,6 +61,7 @@ impl TreePolicy {
                 "is owned by ID {id}, which is outside the container's ID ranges"
             ));
         }
+
         let attribute = entry.attributes.iter().find(|attribute| !self.allows(entry, attribute))?;
         Some(format!("has the forbidden extended attribute {}", attribute.name.escape_ascii()))
     }

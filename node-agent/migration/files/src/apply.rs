@@ -95,6 +95,7 @@ impl<'a> RoundApplier<'a> {
                 return Ok(Some(end));
             }
         }
+
         Ok(None)
     }
 
@@ -124,6 +125,7 @@ impl<'a> RoundApplier<'a> {
         self.close_file()?;
         self.summary.entries += 1;
         check(&entry)?;
+
         if entry.path.is_empty() {
             let is_directory = entry.kind() == EntryKind::Directory;
             return if is_directory {
@@ -132,6 +134,7 @@ impl<'a> RoundApplier<'a> {
                 invalid_stream("the root is not a directory")
             };
         }
+
         split_checked(&entry.path)?;
         // The staging directory of a tmpfs exists without being part of the tree.
         if matches!(self.numbering, Numbering::Tmpfs { .. })
@@ -139,6 +142,7 @@ impl<'a> RoundApplier<'a> {
         {
             return invalid_stream("entry in a directory that does not exist");
         }
+
         let compatible = self.tree.node(&entry.path).map(|(_, node)| node.is_compatible(&entry));
         match (compatible, entry.kind()) {
             (Some(false), _) => {
@@ -169,6 +173,7 @@ impl<'a> RoundApplier<'a> {
         } else {
             set_times(parent, name, &entry)?;
         }
+
         self.tree.put(&entry, BlockChecksums::default());
         Ok(())
     }
@@ -181,14 +186,17 @@ impl<'a> RoundApplier<'a> {
         if node.kind == EntryKind::Directory {
             return invalid_stream("hard link to a directory");
         }
+
         let directory = self.root.directory(&path_of(parent(&entry.target)));
         let directory =
             directory.map_err(|cause| failed("open directory", parent(&entry.target), cause))?;
         let (parent, name) = self.locate(&entry.path)?;
+
         // Without AT_SYMLINK_FOLLOW, this links to a symlink itself and not to its target.
         linkat(&directory, other, parent, name, AtFlags::empty())
             .map_err(|cause| failed("link", &entry.path, cause))?;
         self.tree.add_link(&entry.path, id);
+
         Ok(())
     }
 
@@ -238,12 +246,15 @@ impl<'a> RoundApplier<'a> {
         if block.data.len() > BLOCK_BYTES {
             return invalid_stream("data block exceeds the maximum size");
         }
+
         file.advance(block.offset, block.data.len() as u64)?;
         file.written_bytes += block.data.len() as u64;
+
         // Overwritten bytes count twice until the file is closed and its disk usage is measured.
         if self.tree.stored_bytes().saturating_add(file.written_bytes) > self.max_bytes {
             return Err(TreeApplyError::TooLarge { max_bytes: self.max_bytes });
         }
+
         file.write(block).map_err(|cause| failed("write", &file.entry.path, cause))?;
         self.summary.data_bytes += block.data.len() as u64;
         Ok(())
@@ -253,8 +264,10 @@ impl<'a> RoundApplier<'a> {
         let Some(file) = &mut self.open else {
             return invalid_stream("file data without a preceding file entry");
         };
+
         file.advance(hole.offset, hole.length)?;
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+
         // Punch whole blocks, even at the end of the file: the kernel keeps a page that is only
         // partly punched.
         let end = file.blocks.range(file.touched_blocks - 1).end;
@@ -269,10 +282,12 @@ impl<'a> RoundApplier<'a> {
         let (parent, name) = self.locate(&entry.path)?;
         set_metadata(parent, name, &entry)?;
         set_times(parent, name, &entry)?;
+
         let stat = fstat(&fd).map_err(|cause| failed("stat", &entry.path, cause))?;
         let id = self.tree.put(&entry, blocks);
         self.tree
             .set_stored_bytes(id, u64::try_from(stat.st_blocks).unwrap_or(0) * STAT_BLOCK_BYTES);
+
         Ok(())
     }
 
@@ -281,10 +296,12 @@ impl<'a> RoundApplier<'a> {
         if self.tree.node(b"").is_none() {
             return invalid_stream("missing root directory");
         }
+
         for (path, entry) in std::mem::take(&mut self.directories) {
             let (parent, name) = self.locate(&path)?;
             set_times(parent, name, &entry)?;
         }
+
         Ok(())
     }
 
@@ -313,10 +330,12 @@ impl OpenFile {
         if offset < self.end || length == 0 {
             return invalid_stream("file data out of order");
         }
+
         let mentioned = self.blocks.index_of(end - 1) + 1;
         self.blocks.clear(self.touched_blocks.max(self.blocks.index_of(offset))..mentioned);
         self.end = end;
         self.touched_blocks = mentioned;
+
         Ok(())
     }
 
@@ -328,6 +347,7 @@ impl OpenFile {
             data = &data[written..];
             at += written as u64;
         }
+
         let mut data = block.data;
         let mut at = block.offset;
         while !data.is_empty() {
@@ -338,6 +358,7 @@ impl OpenFile {
             data = rest;
             at += piece.len() as u64;
         }
+
         Ok(())
     }
 }

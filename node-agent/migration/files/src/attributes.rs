@@ -61,12 +61,15 @@ pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attri
         if name == ORIGIN && value.len() == ORIGIN_BYTES {
             value[ORIGIN_GENERATION_AT..].fill(0);
         }
+
         bytes += name.len() + value.len();
         if bytes > TOTAL_BYTES_MAX {
             return Ok(None);
         }
+
         found.push(Attribute { name, value: value.clone() });
     }
+
     found.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     Ok(Some(found))
 }
@@ -80,9 +83,11 @@ pub(super) fn write(directory: &OwnedFd, name: &OsStr, wanted: &[Attribute]) -> 
             lremovexattr(&entry, name.as_slice())?;
         }
     }
+
     for attribute in wanted.iter().filter(|attribute| !is_local(&attribute.name)) {
         lsetxattr(&entry, attribute.name.as_slice(), &attribute.value, XattrFlags::empty())?;
     }
+
     Ok(())
 }
 
@@ -97,6 +102,7 @@ fn names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
         Err(Errno::NOTSUP) => return Ok(Vec::new()),
         Err(cause) => return Err(cause),
     }
+
     let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_local(name));
     Ok(names.map(<[u8]>::to_vec).collect())
 }

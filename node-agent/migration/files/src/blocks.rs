@@ -181,6 +181,7 @@ mod tests {
         assert_ne!(zeros, of(&[]));
         assert_ne!(zeros, of(&[(0, &[0; 4096])]));
         assert_ne!(zeros, of(&[(4096, &[0; 8192])]));
+
         assert_eq!(of(&[(0, b"a"), (8192, b"b")]), of(&[(8192, b"b"), (0, b"a")]));
     }
 
@@ -190,12 +191,14 @@ mod tests {
         for number in [1, 5, 9] {
             blocks.add(number * 16_384, b"x");
         }
+
         assert_eq!(blocks.clear(2..5), None);
         assert_eq!(blocks.clear(0..6), Some(16_384..6 * 16_384));
         assert_eq!(blocks.clear(2..2), None);
         blocks.truncate(9 * 16_384 + 1);
         assert!(blocks.has_data(9));
         blocks.truncate(9 * 16_384);
+
         assert_eq!(blocks.get(9), None);
     }
 

@@ -30,12 +30,15 @@ pub(super) fn of_tree(root: &TreeRoot, prefix: &str, with_inodes: bool) -> io::R
             let kind = add_entry(&directory, name, &label, &mut sums).map_err(|cause| {
                 io::Error::new(cause.kind(), format!("failed to read {label}: {cause}"))
             })?;
+
             if with_inodes {
                 sums.add_item(&format!("the identity of {label}"), identity(&directory, name)?)?;
             }
+
             pending.extend((kind == FileType::Directory).then_some(path));
         }
     }
+
     Ok(sums)
 }
 
@@ -74,5 +77,6 @@ fn add_entry(
     } else {
         sums.add_item(label, format!("mode {mode:o}"))?;
     }
+
     Ok(kind)
 }

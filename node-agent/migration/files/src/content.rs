@@ -73,19 +73,23 @@ impl FileDiff<'_> {
             if !(self.should_continue)() {
                 return Ok(CompareOutcome::Partial { left_bytes: self.size - at });
             }
+
             let data = self.next_data(at)?;
             let window = if data == self.size { data } else { data - data % WINDOW_BYTES };
             self.emit_hole(at..window, emit)?;
             if window == self.size {
                 break;
             }
+
             let end = self.size.min(window + WINDOW_BYTES);
             let Some(pieces) = self.read(window..end, data)? else {
                 return Ok(CompareOutcome::Partial { left_bytes: self.size - window });
             };
             self.send_window(window..end, &pieces, emit)?;
+
             at = end;
         }
+
         Ok(CompareOutcome::Complete)
     }
 
@@ -114,12 +118,14 @@ impl FileDiff<'_> {
         let mut pieces = Vec::new();
         let mut begin = data;
         self.buffer.resize(BLOCK_BYTES, 0);
+
         while begin < window.end {
             let end = match seek(self.file, SeekFrom::Hole(begin)) {
                 Ok(end) => end.min(window.end),
                 Err(Errno::NXIO) => return Ok(None),
                 Err(cause) => return Err(cause),
             };
+
             let mut at = begin;
             while at < end {
                 let unfilled = index(at - window.start)..index(end - window.start);
@@ -128,9 +134,11 @@ impl FileDiff<'_> {
                     got => at += got as u64,
                 }
             }
+
             add_piece(&mut pieces, begin..end);
             begin = if end < window.end { self.next_data(end)? } else { end };
         }
+
         Ok(Some(pieces))
     }
 
@@ -157,6 +165,7 @@ impl FileDiff<'_> {
                 runs.block(&block, &pieces, had_data);
             }
         }
+
         runs.0.iter().try_for_each(|run| match run {
             (Run::Data, range) => emit(&TreeRecord::Block(Block {
                 offset: range.start,
@@ -192,6 +201,7 @@ impl Runs {
             self.add(Run::Data, piece.clone());
             at = piece.end;
         }
+
         if had {
             self.add(Run::Hole, at..block.end);
         }

@@ -51,6 +51,7 @@ pub(super) fn create_node(
         EntryKind::File => mknodat(parent, name, FileType::RegularFile, Mode::RUSR | Mode::WUSR, 0),
         EntryKind::HardLink | EntryKind::Unknown => Err(Errno::INVAL),
     };
+
     made.map_err(|cause| failed("create", &entry.path, cause))
 }
 
@@ -73,12 +74,14 @@ pub(super) fn set_metadata(
     let gid = Gid::from_raw(entry.gid);
     chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)
         .map_err(|cause| failed("set the owner of", &entry.path, cause))?;
+
     if entry.kind() != EntryKind::Symlink {
         // chmod follows symlinks, but we created this entry as a non-symlink and nobody else can
         // access it yet.
         chmodat(parent, name, Mode::from_bits_truncate(entry.mode), AtFlags::empty())
             .map_err(|cause| failed("set the mode of", &entry.path, cause))?;
     }
+
     attributes::write(parent, name, &entry.attributes)
         .map_err(|cause| failed("set the extended attributes of", &entry.path, cause))
 }

@@ -56,10 +56,12 @@ impl<W: Write> FrameWriter<W> {
         let mut crc = crc32fast::Hasher::new();
         crc.update(head);
         crc.update(data);
+
         let header = header(length.ok_or(FrameError::TooLong { bytes })?, crc.finalize());
         self.digest.update(&header);
         self.put(&header)?;
         self.put(head)?;
+
         self.put(data)
     }
 
@@ -110,18 +112,22 @@ impl<R: Read> FrameReader<R> {
             self.check_digest()?;
             return Ok(None);
         }
+
         if length > PAYLOAD_BYTES_MAX {
             return Err(FrameError::TooLong { bytes: length });
         }
+
         self.digest.update(&header);
         let begin = self.bytes;
         let mut payload = std::mem::take(&mut self.payload);
         payload.resize(length, 0);
         self.fill(&mut payload)?;
         self.payload = payload;
+
         if crc32fast::hash(&self.payload) != u32::from_le_bytes([c0, c1, c2, c3]) {
             return Err(FrameError::Checksum { bytes: begin });
         }
+
         Ok(Some(&self.payload))
     }
 
@@ -169,6 +175,7 @@ mod tests {
         for payload in payloads.iter() {
             writer.write(payload, &[]).unwrap();
         }
+
         let length = writer.finish().unwrap();
         assert_eq!(length, out.len() as u64);
         out

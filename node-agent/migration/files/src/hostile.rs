@@ -60,10 +60,12 @@ fn apply_expecting_error(stream: &[u8]) -> TreeApplyError {
     fs::create_dir(&inside).unwrap();
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("file"), b"untouched").unwrap();
+
     let error = TreeReceiver::open(&inside).unwrap().apply(stream).unwrap_err();
     assert_eq!(fs::read(outside.join("file")).unwrap(), b"untouched");
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 1);
     assert_eq!(fs::read_dir(home.path()).unwrap().count(), 2);
+
     error
 }
 
@@ -101,12 +103,14 @@ fn never_writes_through_symlinks() {
     check_entries(vec![out(), entry(EntryKind::File, "out/new")], "open directory out");
     check_entries(vec![out(), entry(EntryKind::File, "out")], "conflicts with");
     check_entries(vec![out(), entry(EntryKind::Directory, "out")], "conflicts with");
+
     let file = || link_to(EntryKind::Symlink, "file", "../outside/file");
     check_entries(vec![file(), entry(EntryKind::File, "file")], "conflicts with");
     check_entries(
         vec![out(), link_to(EntryKind::HardLink, "mine", "out/file")],
         "target does not exist",
     );
+
     // Symlinks within the tree aren't followed either, because they could be retargeted later.
     let within =
         vec![entry(EntryKind::Directory, "dir"), link_to(EntryKind::Symlink, "way", "dir")];
@@ -119,11 +123,13 @@ fn never_writes_through_symlinks() {
 #[test]
 fn rejects_entries_a_container_cannot_create() {
     use TreePurpose::{Data, Layer, PlainFiles};
+
     let device = |kind, major| Entry { major, ..entry(kind, "x") };
     let with = |kind, name: &str, value: &str| Entry {
         attributes: vec![Attribute { name: name.into(), value: value.into() }],
         ..entry(kind, "x")
     };
+
     for (purpose, entry, is_made) in [
         (Layer, device(EntryKind::CharacterDevice, 0), true),
         (Layer, device(EntryKind::CharacterDevice, 1), false),
@@ -147,6 +153,7 @@ fn rejects_entries_a_container_cannot_create() {
         let mut target = TreeReceiver::open(home.path())
             .unwrap()
             .with_policy(TreePolicy { purpose, owners: vec![0..100, 70_000..70_001] });
+
         // The stream has no end record, so it always fails.
         let error = target.apply(after_root(vec![entry.clone()]).as_slice()).unwrap_err();
         assert_eq!(
@@ -154,6 +161,7 @@ fn rejects_entries_a_container_cannot_create() {
             !is_made,
             "{entry:?}: {error}"
         );
+
         assert_eq!(home.path().join("x").symlink_metadata().is_ok(), is_made, "{entry:?}");
     }
 }
@@ -163,6 +171,7 @@ fn hard_links_stay_inside() {
     check_entries(vec![link_to(EntryKind::HardLink, "mine", "../outside/file")], "path");
     check_entries(vec![link_to(EntryKind::HardLink, "mine", "nothing")], "target does not exist");
     check_entries(vec![link_to(EntryKind::HardLink, "mine", "")], "path");
+
     let directory = entry(EntryKind::Directory, "dir");
     check_entries(
         vec![directory, link_to(EntryKind::HardLink, "mine", "dir")],
@@ -191,6 +200,7 @@ fn rejects_invalid_entries() {
         vec![entry(EntryKind::File, "a"), link_to(EntryKind::HardLink, "a", "a")],
         "conflicts with",
     );
+
     let text = link_to(EntryKind::Symlink, "a", "b");
     let other = link_to(EntryKind::Symlink, "a", "c");
     check_entries(vec![text, other], "conflicts with");
@@ -202,11 +212,13 @@ fn rejects_invalid_entries() {
         vec![Entry { block_bytes: 4, ..entry(EntryKind::File, "a") }],
         "invalid block size",
     );
+
     let other_blocks = Entry { block_bytes: 2 * BLOCK, ..entry(EntryKind::File, "a") };
     check_entries(
         vec![entry(EntryKind::File, "a"), other_blocks],
         "block size of an existing file",
     );
+
     let twice = Attribute { name: b"user.a".to_vec(), value: vec![] };
     check_entries(
         vec![Entry { attributes: vec![twice.clone(), twice], ..entry(EntryKind::File, "a") }],
@@ -251,6 +263,7 @@ fn rejects_invalid_record_sequences() {
     check_records(vec![start(), root(), file(), block(4, 0)], "out of order");
     check_records(vec![start(), root(), remove("file")], "does not exist");
     check_records(vec![start(), root(), remove("")], "empty component");
+
     check_records(vec![start(), root(), remove("../outside/file")], "component");
 }
 
@@ -261,6 +274,7 @@ fn rejects_removal_of_non_empty_directory() {
         entry(EntryKind::Directory, "a"),
         entry(EntryKind::File, "a/b"),
     ];
+
     let remove = TreeRecord::Remove(Remove { path: b"a".to_vec() });
     let records =
         [start()].into_iter().chain(tree.map(TreeRecord::Entry)).chain([remove]).collect();

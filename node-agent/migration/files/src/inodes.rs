@@ -120,6 +120,7 @@ impl Numbering {
                     name,
                     RenameFlags::NOREPLACE,
                 );
+
                 if renamed.is_ok() && matches(parent, name, entry) {
                     Ok(())
                 } else {

@@ -138,11 +138,13 @@ fn parse_shared_mapping(line: &[u8], pid: i32) -> Option<MappedFile> {
     if flags.get(3) != Some(&b's') {
         return None;
     }
+
     let (_, device, inode) = (fields.next()?, text(fields.next()?)?, text(fields.next()?)?);
     let (major, minor) = device.split_once(':')?;
     let number = |text| u32::from_str_radix(text, 16).ok();
     let device = makedev(number(major)?, number(minor)?);
     let path = fields.next().unwrap_or_default().trim_ascii_start();
+
     let identity = if path.ends_with(b" (deleted)") {
         identify_deleted(range, pid)
     } else {
@@ -182,6 +184,7 @@ fn unescaped(name: &[u8]) -> Vec<u8> {
             rest = after;
         }
     }
+
     plain
 }
 
@@ -197,6 +200,7 @@ mod tests {
             "$ring = pack 'Q', 0; syscall({}, 8, $ring) and die; $| = 1; print 1; <STDIN>",
             libc::SYS_io_setup
         );
+
         let mut perl = Command::new("perl")
             .args(["-e", &script])
             .stdin(Stdio::piped())
@@ -204,6 +208,7 @@ mod tests {
             .spawn()
             .unwrap();
         perl.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
         perl
     }
 

@@ -223,6 +223,7 @@ pub(super) fn split_checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath>
     if path.len() > PATH_BYTES_MAX {
         return refuse("is too long");
     }
+
     for name in path.split(|byte| *byte == b'/') {
         match name {
             b"" => return refuse("is absolute or has an empty component"),
@@ -234,6 +235,7 @@ pub(super) fn split_checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath>
             _ => {}
         }
     }
+
     let (directory, name) = match path.iter().rposition(|byte| *byte == b'/') {
         Some(slash) => (&path[..slash], &path[slash + 1..]),
         None => (&path[..0], path),
@@ -267,6 +269,7 @@ mod tests {
         for bad in ["", "/", "/a", "a/", "a//b", ".", "..", "a/..", "../a", "a/./b", "a\0b"] {
             check(bad, None);
         }
+
         check(&"a".repeat(255), Some(("", &"a".repeat(255))));
         check(&"a".repeat(256), None);
         check(&vec!["abc"; 1100].join("/"), None);

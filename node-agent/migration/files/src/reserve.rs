@@ -91,6 +91,7 @@ impl Search {
                     pending.push(path);
                 }
             }
+
             changed.extend(fstat(&directory).map(|stat| ctime_of(&stat)));
         }
 

@@ -68,11 +68,13 @@ impl<W: Write> RoundSender<'_, W> {
         if let Some((_, Some(gone))) = self.tree.remove(&path) {
             self.stamps.swap_remove(&gone);
         }
+
         if let Some(directory) =
             self.tree.node(parent(&path)).and_then(|(id, _)| self.stamps.get_mut(&id))
         {
             directory.needs_listing = true;
         }
+
         Ok(self.out.record(&TreeRecord::Remove(Remove { path }))?)
     }
 
@@ -83,6 +85,7 @@ impl<W: Write> RoundSender<'_, W> {
             self.summary.skipped += 1;
             return Ok(());
         }
+
         match self.try_send(path) {
             Err(
                 TreeSendError::Read { .. }
@@ -100,24 +103,29 @@ impl<W: Write> RoundSender<'_, W> {
         if self.is_done(path) {
             return Ok(());
         }
+
         let changed = || TreeSendError::Changed { path: path_of(path) };
         let parent = self.tree.node(parent(path));
         if !path.is_empty() && parent.is_none_or(|(_, node)| node.kind != EntryKind::Directory) {
             return Err(changed());
         }
+
         let found = self.read_entry(path)?;
         if let Some((id, node)) = self.tree.node(path) {
             let same = node.kind == EntryKind::Directory || self.is_same(id, &found.stat);
             if same && node.is_compatible(&found.entry) {
                 return self.send_changes(found, id);
             }
+
             if node.kind == EntryKind::Directory {
                 // The directory's children must be removed first. The next scan finds them.
                 return Err(changed());
             }
+
             self.link_targets.retain(|_, (leader, _)| *leader != id);
             self.remove(path.to_vec())?;
         }
+
         self.send_new(found)
     }
 
@@ -141,24 +149,29 @@ impl<W: Write> RoundSender<'_, W> {
             .map_err(|cause| read_error("open directory", parent(path), cause))?;
         let mut stat =
             statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("stat"))?;
+
         let mut file = None;
         if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
             let opened = open_file(directory, name).map_err(failed("open"))?;
             stat = fstat(&opened).map_err(failed("stat"))?;
             file = Some(opened);
         }
+
         let mut entry = entry_from_stat(path, &stat);
         if self.reservations.is_some() && !path.is_empty() {
             entry.inode = stat.st_ino;
         }
+
         if entry.kind() == EntryKind::Symlink {
             let text = readlinkat(directory, name, Vec::new()).map_err(failed("read symlink"))?;
             entry.target = text.into_bytes();
         }
+
         let attributes =
             attributes::read(directory, name).map_err(failed("read the extended attributes of"))?;
         entry.attributes =
             attributes.ok_or_else(|| TreeSendError::Attributes { path: path_of(path) })?;
+
         if file.is_none() {
             // The path may have been replaced since the stat. A symlink must not get the
             // replacement's attributes.
@@ -167,6 +180,7 @@ impl<W: Write> RoundSender<'_, W> {
                 return Err(TreeSendError::Changed { path: path_of(path) });
             }
         }
+
         Ok(SourceEntry { path, stat, file, entry })
     }
 
@@ -175,6 +189,7 @@ impl<W: Write> RoundSender<'_, W> {
         if !self.tree.has_capacity(found.path) {
             return Err(TreeSendError::TooMany);
         }
+
         let is_hard_linked = found.stat.st_nlink > 1 && found.entry.kind() != EntryKind::Directory;
         if is_hard_linked && let Some((id, leader)) = self.link_targets.get(&found.stat.st_ino) {
             let id = *id;
@@ -184,17 +199,20 @@ impl<W: Write> RoundSender<'_, W> {
             let kind = EntryKind::HardLink as i32;
             return self.announce(&Entry { path, kind, target, ..Entry::default() });
         }
+
         self.check_inode_is_free(&found.entry)?;
         let blocks = BlockChecksums::for_file_size(found.entry.size);
         if found.file.is_some() {
             found.entry.block_bytes = blocks.block_size();
         }
+
         let inode = found.stat.st_ino;
         let path = found.path;
         let id = self.send_entry(found, blocks, true)?;
         if is_hard_linked {
             self.link_targets.insert(inode, (id, path.to_vec()));
         }
+
         Ok(())
     }
 
@@ -243,6 +261,7 @@ impl<W: Write> RoundSender<'_, W> {
         if always {
             self.announce(&found.entry)?;
         }
+
         let outcome = self.content(&found, &mut blocks, always);
         let id = self.tree.put(&found.entry, blocks);
         let mapped = self.mapped.contains(&found.stat, found.path);
@@ -253,6 +272,7 @@ impl<W: Write> RoundSender<'_, W> {
         if let Ok(CompareOutcome::Partial { left_bytes }) = outcome {
             stamp.left_bytes = left_bytes;
         }
+
         stamp.resent_bytes = was_there.then(|| self.summary.data_bytes - before);
         self.stamps.insert(id, stamp);
         match outcome {
@@ -260,6 +280,7 @@ impl<W: Write> RoundSender<'_, W> {
             Err(ContentError::Read(cause)) => return Err(read_error("read", found.path, cause)),
             Err(ContentError::Send(cause)) => return Err(cause.into()),
         }
+
         self.check_unchanged(&found)?;
         Ok(id)
     }
@@ -282,19 +303,23 @@ impl<W: Write> RoundSender<'_, W> {
         let summary = &mut self.summary;
         let started = Instant::now();
         let mut sending = Duration::ZERO;
+
         let mut emit = |record: &TreeRecord<'_>| {
             let started = Instant::now();
             if !std::mem::replace(&mut announced, true) {
                 summary.entries += 1;
                 out.record(&TreeRecord::Entry(found.entry.clone()))?;
             }
+
             if let TreeRecord::Block(block) = record {
                 summary.data_bytes += block.data.len() as u64;
             }
+
             let sent = out.record(record);
             sending += started.elapsed();
             sent
         };
+
         let size = found.entry.size;
         let buffer = &mut self.buffer;
         let outcome =
@@ -304,6 +329,7 @@ impl<W: Write> RoundSender<'_, W> {
             self.reading.bytes = self.reading.bytes.saturating_add(size);
             self.reading.took += started.elapsed().saturating_sub(sending);
         }
+
         outcome
     }
 
@@ -316,9 +342,11 @@ impl<W: Write> RoundSender<'_, W> {
             stat.st_ctime = found.stat.st_ctime;
             stat.st_ctime_nsec = found.stat.st_ctime_nsec;
         }
+
         if FileStamp::of(&found.stat, true, 0).matches(&stat) {
             return Ok(());
         }
+
         Err(TreeSendError::Changed { path: path_of(found.path) })
     }
 }

@@ -201,6 +201,7 @@ impl TreeScan<'_> {
                 self.remove(path.clone());
             }
         }
+
         self.plan.send.insert(path);
     }
 
@@ -215,11 +216,13 @@ impl TreeScan<'_> {
         let Some((id, node)) = self.tree.node(path) else { return Finding::New };
         let Some(stamp) = self.stamps.get(&id).copied() else { return Finding::New };
         let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
+
         // A directory with another number must be created again, and so must everything in it.
         let is_renumbered = node.inode != 0 && node.inode != stat.st_ino;
         if kind != node.kind || is_renumbered || self.plan.remove.contains(parent(path)) {
             return Finding::Replaced;
         }
+
         if kind != EntryKind::Directory {
             let leaders = &mut self.plan.link_targets;
             let is_hard_linked = stat.st_nlink > 1;
@@ -230,6 +233,7 @@ impl TreeScan<'_> {
                 return Finding::Replaced;
             }
         }
+
         let fits = stamp.matches(stat);
         let suspect = match self.recheck {
             Recheck::Nothing => false,
@@ -239,6 +243,7 @@ impl TreeScan<'_> {
         if fits && !suspect {
             return Finding::Same;
         }
+
         let again = if fits { 0 } else { stamp.resent_bytes.unwrap_or(u64::MAX) };
         self.add_estimate(stat, Some(again.saturating_add(stamp.left_bytes)));
         Finding::Changed

@@ -142,6 +142,7 @@ impl TreeSender {
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(TreeSendError::Poisoned);
         }
+
         let settled_before = (now()? - SETTLE_SECONDS, 0);
         // List the mappings before any stat, so that writes through later mappings show in the
         // timestamps.
@@ -151,6 +152,7 @@ impl TreeSender {
         let mut out = FrameWriter::new(out);
         let start = Start { format: FORMAT, round: self.rounds };
         out.record(&TreeRecord::Start(start))?;
+
         if self.root.tmpfs
             && let Some(reservations) = &mut self.reservations
         {
@@ -181,16 +183,19 @@ impl TreeSender {
         for path in plan.remove.into_iter().rev() {
             round.remove(path)?;
         }
+
         // Consume the plan, so that each path is freed once it is sent.
         for path in plan.send {
             round.send(&path)?;
         }
+
         let RoundSender { mut out, summary, .. } = round;
         out.record(&TreeRecord::End(End { digest: self.tree.digest() }))?;
         let stream_bytes = out.finish()?;
         self.rounds += 1;
         self.state = state;
         self.poisoned = false;
+
         Ok(FileRoundStats { stream_bytes, ..summary })
     }
 
@@ -213,12 +218,14 @@ impl TreeSender {
             .scan(TreeState::Live, &MappedFiles::default())
             .inspect_err(|_| self.poisoned = true)?;
         let entries = (plan.send.len() + plan.remove.len()) as u64;
+
         let new_inodes = match &self.reservations {
             Some(reservations) if self.root.tmpfs => {
                 plan.highest_inode.saturating_sub(reservations.highest.max(FIRST_CONTAINER_INODE))
             }
             _ => 0,
         };
+
         Ok(PendingFileChanges {
             entries,
             new_inodes,
@@ -250,6 +257,7 @@ impl TreeSender {
             }
             (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) => Recheck::Unsettled,
         };
+
         self.scans += 1;
 
         let scan = TreeScan {
@@ -265,6 +273,7 @@ impl TreeSender {
             plan: RoundPlan::default(),
             seen: PathUsage::default(),
         };
+
         scan.run()
     }
 }

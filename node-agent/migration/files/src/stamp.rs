@@ -35,6 +35,7 @@ impl FileStamp {
         let ctime = ctime_of(stat);
         let mtime = (stat.st_mtime, stat.st_mtime_nsec);
         let needs_listing = FileType::from_raw_mode(stat.st_mode).is_dir();
+
         Self {
             inode,
             ctime,

@@ -31,17 +31,20 @@ impl Suspects {
                 }
             }
         })?;
+
         nodes.sort_unstable();
 
         let mut suspects = Self::default();
         if nodes.is_empty() && !mapped.has_names() {
             return Some(suspects);
         }
+
         for (path, id) in tree.paths() {
             if nodes.binary_search(&id).is_ok() || mapped.has_name(path) {
                 suspects.add(path);
             }
         }
+
         Some(suspects)
     }
 

@@ -45,6 +45,7 @@ impl TreeReceiver {
         if names(root.fd()).map_err(failed("list"))?.next().is_some() {
             return Err(TreeApplyError::NotEmpty { path: path.to_owned() });
         }
+
         Ok(Self {
             root,
             tree: TreeModel::default(),
@@ -115,15 +116,18 @@ impl TreeReceiver {
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(TreeApplyError::Poisoned);
         }
+
         let mut frames = FrameReader::new(source);
         self.start(&mut frames)?;
         let mut applier =
             RoundApplier::new(&self.root, &mut self.tree, &mut self.numbering, self.max_bytes);
         let mut end = None;
+
         while let Some(payload) = frames.next()? {
             if end.is_some() {
                 return invalid_stream("data after the end record");
             }
+
             let record = TreeRecord::decode(payload)?;
             if let (TreeRecord::Entry(entry) | TreeRecord::Reserve(entry), Some(allowed)) =
                 (&record, &self.policy)
@@ -131,13 +135,16 @@ impl TreeReceiver {
             {
                 return Err(TreeApplyError::Forbidden { path: path_of(&entry.path), reason });
             }
+
             end = applier.apply_record(record)?;
         }
+
         let Some(end) = end else { return invalid_stream("missing end record") };
         let summary = applier.summary();
         if self.tree.digest() != end.digest {
             return Err(TreeApplyError::Diverged);
         }
+
         self.rounds += 1;
         self.poisoned = false;
         Ok(FileRoundStats { stream_bytes: frames.bytes(), ..summary })

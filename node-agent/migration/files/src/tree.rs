@@ -175,6 +175,7 @@ impl TreeModel {
         self.next_id += 1;
         let kind = entry.kind();
         let immutable_digest = entry_immutable_digest(entry);
+
         let node = Node {
             kind,
             inode: entry.inode,
@@ -188,6 +189,7 @@ impl TreeModel {
         self.inodes.insert(entry.inode);
         self.nodes.insert(id, node);
         self.add_link(&entry.path, id);
+
         id
     }
 
@@ -207,16 +209,19 @@ impl TreeModel {
         let id = self.names.remove(path)?.node;
         self.load.remove(path);
         self.sum = self.sum.wrapping_sub(name_digest(path, id));
+
         let node = self.nodes.get_mut(&id)?;
         node.link_count -= 1;
         let kind = node.kind;
         if node.link_count > 0 {
             return Some((kind, None));
         }
+
         self.sum = self.sum.wrapping_sub(node_digest(id, node));
         self.stored_bytes -= node.stored_bytes;
         self.inodes.remove(&node.inode);
         self.nodes.remove(&id);
+
         Some((kind, Some(id)))
     }
 
@@ -338,6 +343,7 @@ mod tests {
         let mut linked = TreeModel::default();
         let id = linked.put(&file("a", 1), BlockChecksums::for_file_size(0));
         linked.add_link(b"b", id);
+
         let mut apart = TreeModel::default();
         apart.put(&file("a", 1), BlockChecksums::for_file_size(0));
         apart.put(&file("b", 1), BlockChecksums::for_file_size(0));
@@ -345,6 +351,7 @@ mod tests {
         assert_eq!(linked.remove(b"a"), Some((EntryKind::File, None)));
         assert_eq!(linked.remove(b"b"), Some((EntryKind::File, Some(id))));
         assert_eq!(linked.remove(b"b"), None);
+
         assert_eq!(linked.sum, 0);
     }
 

@@ -82,6 +82,7 @@ pub fn unsupported(freezer: &Freezer) -> io::Result<Option<PathBuf>> {
     if owner(freezer)?.is_none() {
         return Ok(None);
     }
+
     let all = cgroup::processes(freezer.dir())?;
     let mut files =
         all.iter().skip(1).flat_map(|(dir, _)| FIXED.map(|(name, value)| (dir.join(name), value)));
@@ -89,6 +90,7 @@ pub fn unsupported(freezer: &Freezer) -> io::Result<Option<PathBuf>> {
         fs::read_to_string(file)
             .map_or_else(|cause| !cgroup::is_gone(&cause), |text| text.trim() != *value)
     });
+
     // The kernel reports a cgroup as frozen once its children are, whatever its own processes are
     // doing.
     let has_both =
@@ -125,6 +127,7 @@ impl CgroupTree {
                 processes: pids.into_iter().filter_map(|pid| container_pid(pid).ok()?).collect(),
             })
         };
+
         cgroup::processes(freezer.dir())?
             .into_iter()
             .map(record)
@@ -137,9 +140,11 @@ impl CgroupTree {
         if self.0.is_empty() {
             return Ok(());
         }
+
         let root =
             owner(freezer).and_then(|root| root.ok_or(io::ErrorKind::PermissionDenied.into()));
         let root = root.context("restore cgroups in a container without `systemd: true`")?;
+
         if self.0.len() > cgroup::DESCENDANTS_MAX + 1 || self.0.iter().skip(1).any(Subgroup::is_top)
         {
             return Err(OsError::new(
@@ -147,6 +152,7 @@ impl CgroupTree {
                 io::ErrorKind::InvalidData,
             ));
         }
+
         let create = |one: &Subgroup| {
             one.create(freezer.dir(), root)
                 .context(format_args!("restore the cgroup /{}", one.path.display()))
@@ -164,6 +170,7 @@ impl CgroupTree {
         if self.0.is_empty() {
             return Ok(());
         }
+
         let mut restored =
             processes(freezer).map_err(io::Error::other).context("list the restored processes")?;
         let write = |one: &Subgroup, name: &str, value: &str| {
@@ -174,6 +181,7 @@ impl CgroupTree {
             .values()
             .try_for_each(|pid| arm_pressure_files(*pid))
             .context("arm a pressure file")?;
+
         let init = self.of_init();
         for one in self.0.iter().filter(|one| one.path != init) {
             let pids = one.processes.iter().filter_map(|process| restored.remove(process));
@@ -181,6 +189,7 @@ impl CgroupTree {
                 write(one, "cgroup.procs", &pid.to_string())?;
             }
         }
+
         for one in self.0.iter().filter(|one| !one.is_top()) {
             let settings =
                 SETTINGS.iter().filter_map(|(name, _)| one.settings.get_key_value(*name));
@@ -188,6 +197,7 @@ impl CgroupTree {
                 write(one, name, value)?;
             }
         }
+
         Ok(())
     }
 }
@@ -205,6 +215,7 @@ impl Subgroup {
         if !is_valid {
             return Err(io::ErrorKind::InvalidData.into());
         }
+
         let dir = top.join(&self.path);
         if !self.is_top() {
             fs::create_dir(&dir)?;
@@ -213,6 +224,7 @@ impl Subgroup {
                 chown(dir.join(name), Some(root + user), Some(root + group))?;
             }
         }
+
         for controller in &self.controllers {
             let lacking = |_| {
                 io::Error::other(format!("this node's cgroup v2 has no {controller} controller"))
@@ -220,6 +232,7 @@ impl Subgroup {
             fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"))
                 .map_err(lacking)?;
         }
+
         let mut attributes = self.attributes.iter();
         Ok(attributes
             .try_for_each(|(name, value)| setxattr(&dir, name, value, XattrFlags::empty()))?)
@@ -241,6 +254,7 @@ fn arm_pressure_files(pid: i32) -> io::Result<()> {
             }
         }
     }
+
     Ok(())
 }
 

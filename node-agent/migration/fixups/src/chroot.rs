@@ -37,6 +37,7 @@ pub fn unsupported_root(init: i32) -> io::Result<Option<PathBuf>> {
     if !is_chrooted(init) {
         return Ok(None);
     }
+
     let link = format!("/proc/{init}/root");
     let root = fs::read_link(&link)?;
     let is_usable = fs::metadata(&link)?.dev() == fs::metadata(MountView::of(init)?.root())?.dev()
@@ -54,6 +55,7 @@ pub fn ensure_proc_stub(init: i32) -> io::Result<()> {
     if unsupported_root(init)?.is_some() {
         return Err(io::ErrorKind::Unsupported.into());
     }
+
     let tids = fs::read_dir(format!("/proc/{init}/task"))?.flatten();
     let tids = tids
         .filter_map(|thread| container_pid(thread.file_name().to_str()?.parse().ok()?).ok()?)
@@ -117,6 +119,7 @@ fn create_stub(root: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
     let process = ensure_directory(&proc, "1")?;
     let threads = ensure_directory(&process, "task")?;
     ensure_link(&proc, "self", "1")?;
+
     let cgroup = statat(&process, "cgroup", AtFlags::SYMLINK_NOFOLLOW);
     if !cgroup
         .is_ok_and(|file| FileType::from_raw_mode(file.st_mode).is_file() && file.st_size == 0)
@@ -124,6 +127,7 @@ fn create_stub(root: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
         let _absent = unlinkat(&process, "cgroup", AtFlags::empty());
         mknodat(&process, "cgroup", FileType::RegularFile, Mode::from_raw_mode(0o444), 0)?;
     }
+
     remove_links_except(&threads, tids)?;
     tids.iter().try_for_each(|tid| ensure_link(&threads, tid, ".."))
 }

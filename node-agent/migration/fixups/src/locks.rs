@@ -111,11 +111,13 @@ pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
                 lock,
                 needs_birth_time,
             }));
+
             if found.len() > LOCKS_MAX {
                 return Err(LockError::TooMany);
             }
         }
     }
+
     Ok(found)
 }
 

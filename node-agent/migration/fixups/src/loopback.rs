@@ -126,6 +126,7 @@ impl NftSocket {
         let [begin, end] =
             [BATCH_BEGIN, BATCH_END].map(|kind| message(kind, REQUEST, &[0, 0, 0, SUBSYSTEM]));
         rustix::io::write(socket, &[&begin, changes, &end].concat())?;
+
         // The kernel processes the batch during the write and replies only on error.
         let mut reply = [0; HEADER_BYTES + 4];
         match recv(socket, &mut reply[..], RecvFlags::DONTWAIT) {
@@ -156,6 +157,7 @@ fn create(table: &str, flags: i32) -> Vec<u8> {
         compare(libc::NFT_META_MARK, libc::NFT_CMP_NEQ, &CRIU_MARK.to_ne_bytes()),
         expression("immediate", &[number(1, libc::NFT_REG_VERDICT), verdict]),
     ];
+
     [
         change(NEW_TABLE, CREATE, &[text(1, table), number(2, flags)]),
         change(NEW_CHAIN, CREATE, &[text(1, table), text(3, "input"), hook]),
@@ -227,6 +229,7 @@ mod tests {
             assert!(
                 Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success()
             );
+
             let own = nix::unistd::gettid().as_raw();
             let namespace = || netlink::namespace_of(own).unwrap();
             block(namespace()).unwrap();
@@ -235,13 +238,16 @@ mod tests {
             check(true);
             drop(LoopbackBlock::new(own).unwrap());
             check(true);
+
             let mut closed = LoopbackBlock::new(own).unwrap();
             check(false);
             assert!(LoopbackBlock::new(own).is_err(), "the kernel must reject a duplicate table");
+
             // Simulate process death, which only closes the socket.
             drop(closed.filter.0.take());
             check(true);
         });
+
         test.join().unwrap();
     }
 }

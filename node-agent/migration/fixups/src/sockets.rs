@@ -51,6 +51,7 @@ pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
             }
         }
     }
+
     Ok(recovered)
 }
 
@@ -137,12 +138,15 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         set_socket_reuseaddr(&client, true).unwrap();
+
         let (server, _) = listener.accept().unwrap();
         set_tcp_quickack(&server, false).unwrap();
         client.write_all(b"hello").unwrap();
+
         let before = sys::unacknowledged_bytes(client.as_fd()).unwrap();
         send_window_probe(&client).unwrap();
         assert!(socket_reuseaddr(&client).unwrap());
+
         before == 5 && sys::unacknowledged_bytes(client.as_fd()).unwrap() == 0
     }
 

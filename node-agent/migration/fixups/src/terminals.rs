@@ -94,6 +94,7 @@ pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, Termina
     if !images::have_terminals(images) {
         return Ok(Vec::new());
     }
+
     let read = |pid| {
         ProcessTerminals::read(pid, &descriptors(pid, |to| is_terminal(&to.to_string_lossy()))?)
     };
@@ -101,6 +102,7 @@ pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, Termina
     if let Some((process, blocker)) = blockers(&processes).into_iter().next() {
         return Err(TerminalError::Blocked(process, blocker));
     }
+
     let mut terminals = plan::terminals(&processes);
     images::complete(images, &mut terminals)?;
     Ok(terminals)

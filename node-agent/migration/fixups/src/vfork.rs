@@ -122,6 +122,7 @@ fn pending_vforks(sharing: &BTreeSet<i32>) -> Vec<PendingVfork> {
             .find(|pid| sharing.contains(pid))?;
         Some(PendingVfork { thread, child })
     });
+
     calls.collect()
 }
 
@@ -135,6 +136,7 @@ pub fn sharing_permanently(pids: &[i32]) -> BTreeSet<i32> {
         .filter(waits)
         .flat_map(|call| [call.thread.pid, call.child])
         .collect();
+
     // Check again, because a vfork call may have returned in the meantime.
     sharing_address_space(&all.difference(&passing).copied().collect::<Vec<_>>())
 }
@@ -174,6 +176,7 @@ mod tests {
                 .current_dir(&dir)
                 .spawn()
                 .unwrap();
+
             let ours = count_freezes_in_vfork(&freezer, || freeze(&freezer).unwrap());
             // Also checks that the parents were resumed: if they were still stopped, this count
             // would be zero.
@@ -184,6 +187,7 @@ mod tests {
             while fs::remove_dir(&dir).is_err() {
                 thread::sleep(THAW_DURATION);
             }
+
             // On a busy machine, a child may not exec within the timeout.
             assert!(ours * 4 < plain, "{}: {ours} and {plain}", top.display());
         }

@@ -147,16 +147,19 @@ fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Vec<String> {
             if wanted.remove(&(fdinfo_device(stat.st_dev), stat.st_ino)) {
                 found.extend(path.to_str().map(|path| path.trim_start_matches('.').to_owned()));
             }
+
             let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
             if is_directory && pending_bytes + path.as_os_str().len() <= PENDING_BYTES_MAX {
                 pending_bytes += path.as_os_str().len();
                 next.push_back(path);
             }
         }
+
         if wanted.is_empty() {
             break;
         }
     }
+
     found
 }
 
@@ -194,11 +197,13 @@ mod tests {
         let below = dir.path().join("a/b");
         fs::create_dir_all(&below).unwrap();
         std::os::unix::fs::symlink(&below, dir.path().join("0")).unwrap();
+
         let watching = inotify::init(inotify::CreateFlags::CLOEXEC).unwrap();
         inotify::add_watch(&watching, &below, inotify::WatchFlags::CREATE).unwrap();
         let inode = fs::metadata(&below).unwrap().ino();
         let device = fs::metadata(&below).unwrap().dev();
         assert!(watched_devices(&[std::process::id().cast_signed()]).contains(&device));
+
         let own: BTreeSet<Inode> = watched_by(std::process::id().cast_signed());
         let watched: BTreeSet<Inode> =
             own.into_iter().filter(|(_, number)| *number == inode).collect();

@@ -164,6 +164,7 @@ mod tests {
             [PathBuf::from("/dev"), PathBuf::from("/data")],
             Vec::new(),
         );
+
         let provided = [Path::new("/dev"), Path::new("/more")];
         let error = manifest.check_mounts(provided).unwrap_err().to_string();
         assert!(error.contains("/data"), "{error}");

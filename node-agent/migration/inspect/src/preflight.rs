@@ -166,6 +166,7 @@ fn scan_repeatedly(
         if report.blockers.is_empty() {
             break;
         }
+
         thread::sleep(SCAN_INTERVAL);
         let again = scan()?;
         let stays =
@@ -175,6 +176,7 @@ fn scan_repeatedly(
             ..again
         };
     }
+
     Ok(report)
 }
 
@@ -187,10 +189,12 @@ fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
     blockers.extend(zombies::in_chroot(facts.init.pid, || !zombies.is_empty()));
     blockers.extend(terminal_blockers(&facts.processes));
     blockers.extend(facts.processes.iter().flat_map(hidden::blockers));
+
     let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
     let mapped_bytes = sum(|process| process.memory.anon_shared_bytes);
     let unlinked = evaluate::unlinked_bytes(&facts.processes);
     let unmapped_bytes = unlinked.memory.saturating_sub(mapped_bytes);
+
     PreflightReport {
         blockers,
         counts: ObjectCounts { zombies: zombies.len() as u64, ..evaluate::count_objects(facts) },
@@ -241,6 +245,7 @@ fn gather(
             Err(cause) => return Err(failed(cause)),
         }
     }
+
     budget.check().map_err(failed)?;
     Ok(ContainerFacts {
         processes,
@@ -268,13 +273,16 @@ fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     if descriptors.any(|fd| fd.link.starts_with('/') && fd.link != "/dev/null") {
         facts.locks = facts::locks()?;
     }
+
     for process in facts.processes.iter_mut() {
         process.memory = facts::memory(process.pid);
     }
+
     facts.half_open = diag::half_open_ports(init)?;
     let handshakes = diag::pending_sockets(init)?;
     facts.closed_peer_inodes = handshakes.closed_peer_inodes;
     facts.waiting = stalled_listeners(init, handshakes.waiting)?;
+
     Ok(())
 }
 
@@ -284,15 +292,18 @@ fn stalled_listeners(init: i32, mut waiting: Vec<AcceptQueue>) -> io::Result<Vec
     if waiting.is_empty() {
         return Ok(waiting);
     }
+
     let mut clients = diag::not_accepted(init)?;
     for _scan in 1..SCAN_COUNT {
         thread::sleep(SCAN_INTERVAL);
         clients = &clients & &diag::not_accepted(init)?;
     }
+
     for listener in &mut waiting {
         let here = clients.iter().filter(|(port, _)| *port == listener.address.port()).count();
         listener.connections = u32::try_from(here).unwrap_or(u32::MAX);
     }
+
     waiting.retain(|listener| listener.connections > 0);
     Ok(waiting)
 }

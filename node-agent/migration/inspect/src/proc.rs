@@ -55,6 +55,7 @@ impl ProcDir {
             }
             bytes.reserve(READ_BYTES / 2);
         }
+
         Ok(String::from_utf8(bytes)
             .unwrap_or_else(|odd| String::from_utf8_lossy(odd.as_bytes()).into_owned()))
     }

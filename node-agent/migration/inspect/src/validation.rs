@@ -101,10 +101,12 @@ pub fn validate_images(
         .iter()
         .filter(|process| !process.threads.is_empty())
         .try_for_each(|process| vdso::check(&images, process, &manifest.handler_returns))?;
+
     let tree = mounts::validate(&mut images, spec, security, mount_namespace)?;
     files::check(&images, security, &tree)?;
     manifest.locks.iter().try_for_each(check_lock)?;
     images.check_fields()?;
+
     images.finish()
 }
 

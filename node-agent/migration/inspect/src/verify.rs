@@ -125,6 +125,7 @@ impl EarlyInspection {
             let contents = ContentChecksums::of_source(&container).map_err(VerifyError::Inspect)?;
             contents.write(&spec.images).map_err(VerifyError::Snapshot)?;
         }
+
         let numbers = inspection.threads(&container).map_err(VerifyError::Inspect)?;
         let stdio = spec.stdio;
         Ok(PendingSnapshot(BackgroundJob::spawn(move || {
@@ -189,6 +190,7 @@ impl SnapshotLoader {
             peers::restore_listener_credentials(&expected, &container)
                 .map_err(VerifyError::Reapply)?;
         }
+
         // Comes last, because init works on the whole file system above.
         root::restore(&expected, &container).map_err(VerifyError::Reapply)?;
         Ok(RestoreVerifier { expected, container, early: None })
@@ -219,12 +221,14 @@ impl RestoreVerifier {
         let early = self.early.take();
         let Self { expected, container, .. } = &*self;
         let RestoreSpec { verify, cgroups, images, .. } = spec;
+
         if let Some(security) = &spec.security_context
             && let Some(excess) = confinement::find_violation(container, security, &spec.mounts)
                 .map_err(VerifyError::Inspect)?
         {
             return Err(VerifyError::Unconfined(excess));
         }
+
         ContentChecksums::verify(container, images)?;
         let mut failures = reapply::ReapplyErrors::new();
         if *verify != VerifyMode::WithoutCarrying {
@@ -233,15 +237,18 @@ impl RestoreVerifier {
             failures =
                 reapply::reapply_all(expected, container, images).map_err(VerifyError::Reapply)?;
         }
+
         if *verify == VerifyMode::Security {
             return Ok(());
         }
+
         // Connections are closed deliberately when a saved checkpoint is restored.
         let is_closed = |difference: &Difference<'_>| {
             spec.connections == TcpRestoreMode::Close
                 && matches!(difference.row, Row::Sockets | Row::Queues | Row::SocketOptions)
                 && inspect::objects::sockets::was_connection(expected, difference.subject)
         };
+
         let is_unwanted = |difference: &Difference<'_>| {
             let is_excused = difference.is_rounding()
                 || difference.is_other_link()
@@ -250,6 +257,7 @@ impl RestoreVerifier {
                 || added_restrictions.iter().any(|one| difference.is_due_to(one));
             !is_excused
         };
+
         let completed = early.map(|early| {
             let mut inspection = early.join()?;
             inspection.threads(container)?;
@@ -259,6 +267,7 @@ impl RestoreVerifier {
         {
             return Ok(());
         }
+
         // Inspect again: the early inspection may have seen CRIU's own mappings, or missed state
         // that was reapplied later.
         let has = inspect::all(container).map_err(VerifyError::Inspect)?;
@@ -318,6 +327,7 @@ fn summary(
             Some(cause) => format!("{} ({cause})", had.describe(difference)),
             None => had.describe(difference),
         };
+
     let rows: Vec<_> = others
         .chunk_by(|one, next| one.row == next.row)
         .map(|same| same[0].row.to_string())

@@ -137,6 +137,7 @@ impl Pager {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (reports, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
             .map_err(|errno| PagerStartError(errno.into()))?;
+
         // The pager shares the descriptor table, so it must touch only descriptors that it owns.
         let options =
             CloneOptions { flags: libc::CLONE_FILES.cast_unsigned().into(), cgroup: None };
@@ -180,6 +181,7 @@ impl Pager {
         if self.finished {
             return None;
         }
+
         // Check for exit first, so that a report sent just before exiting isn't missed.
         let ended = has_exited(&self.process);
         let report = match self.receive() {
@@ -190,11 +192,13 @@ impl Pager {
             },
             Some(report) => report,
         };
+
         if report != PagerReport::Ready {
             self.finished = true;
             // The pager exits after its final report, and nobody else reaps it.
             let _ended = waitid(WaitId::PidFd(self.process.as_fd()), WaitIdOptions::EXITED);
         }
+
         Some(report)
     }
 
@@ -248,10 +252,12 @@ fn attach<'a>(
         .write(true)
         .open("/dev/userfaultfd")
         .map_err(PagerError::Device)?;
+
     let number = |pid: i32| container_pid(pid).ok().flatten();
     let processes: BTreeMap<u32, i32> =
         pids.iter().filter_map(|pid| Some((number(*pid)?, *pid))).collect();
     let mut fetcher = Fetcher::new(AbsentPages::of(&store.processes), shim);
+
     let attached = map_in_parallel(std::mem::take(&mut store.processes), |(number, stored)| {
         let pid = *processes.get(&number).ok_or(AttachError::Missing { process: number })?;
         let process = RestoredProcess { container_pid: number, pid };
@@ -263,10 +269,12 @@ fn attach<'a>(
         extents.collect::<Vec<_>>()
     };
     fetcher.fetch(&store, &attached.iter().flat_map(eager_extents).collect::<Vec<_>>())?;
+
     let filled = map_in_parallel(&attached, |(process, attached, stored)| {
         process.fill_eager(attached, stored, &store)
     });
     filled.into_iter().collect::<Result<(), _>>()?;
+
     let spaces = attached
         .into_iter()
         .map(|(_, attached, stored)| attached.into_space(stored.pages))
@@ -283,6 +291,7 @@ fn send_report(reports: &OwnedFd, report: &PagerReport) {
                 .to_owned();
         bytes = serde_json::to_vec(&PagerReport::Failed { message }).unwrap_or_default();
     }
+
     // If the send fails, the shim is gone and so is the container.
     let _sent = send(reports, &bytes, SendFlags::NOSIGNAL);
 }

@@ -115,6 +115,7 @@ impl PageStore {
             .context("create the store for received memory pages")?;
         let spill_dir = spill_dir.to_owned();
         let slots = SlotAllocator::default();
+
         Ok(Self {
             spill_dir,
             backing,
@@ -151,10 +152,12 @@ impl PageStore {
         if let Some(memfd) = self.memfds.get_mut(&process) {
             return memfd.write(span, pages).map_err(PageStoreError::Write);
         }
+
         self.check_process_limit(process)?;
         let StoredProcess { pages: stored, missing: awaited, .. } =
             self.processes.entry(process).or_default();
         awaited.remove(span);
+
         let known: Vec<Extent> = stored.within(span).collect();
         let known_spans: Ranges = known.iter().map(|extent| extent.span).collect();
         let unknown = Ranges::from_iter([span]).subtract(&known_spans);
@@ -162,14 +165,17 @@ impl PageStore {
         for gap in unknown.iter() {
             fresh.extend(assign_slots(gap, self.slots.allocate(gap.bytes())));
         }
+
         self.backing.ensure_capacity(self.slots.end(), &self.spill_dir)?;
         for extent in fresh.iter() {
             stored.insert(*extent);
         }
+
         for extent in known.into_iter().chain(fresh) {
             let bytes = &pages[within(span, extent.span)];
             self.backing.write(extent.offset, bytes).map_err(PageStoreError::Write)?;
         }
+
         Ok(())
     }
 
@@ -185,6 +191,7 @@ impl PageStore {
                 stored.pages.insert(extent);
             }
         }
+
         stored.missing = stored.missing.union(pages);
         Ok(self.backing.ensure_capacity(self.slots.end(), &self.spill_dir)?)
     }
@@ -194,11 +201,13 @@ impl PageStore {
         if let Some(memfd) = self.memfds.get_mut(&process) {
             return memfd.drop_pages(pages).map_err(PageStoreError::Write);
         }
+
         let Some(stored) = self.processes.get_mut(&process) else { return Ok(()) };
         stored.missing = stored.missing.subtract(pages);
         for extent in pages.iter().flat_map(|span| stored.pages.remove(span)).collect::<Vec<_>>() {
             self.slots.release(slot_of(extent));
         }
+
         Ok(())
     }
 
@@ -223,6 +232,7 @@ impl PageStore {
         self.excluded_count =
             self.excluded_count - stored.excluded.iter().len() + excluded.iter().len();
         stored.excluded = excluded;
+
         if self.excluded_count <= EXCLUDED_RANGES_MAX {
             Ok(())
         } else {
@@ -260,6 +270,7 @@ impl PageStore {
                 return Err(PageStoreError::Stray { process: *process, address: stray.start });
             }
         }
+
         // Truncate unused space at the end, so that reading from it fails.
         self.backing.truncate(self.slots.end()).map_err(PageStoreError::Write)?;
         let memfds = self.memfds.into_values().map(IncomingMemfd::finish).collect();
@@ -366,6 +377,7 @@ mod tests {
                 }
             }
         }
+
         model
     }
 
@@ -400,6 +412,7 @@ mod tests {
             let error = store.write(1, address, &page[..bytes]).unwrap_err();
             assert!(matches!(error, PageStoreError::Address { .. }), "{error}");
         }
+
         store.write(1, ADDRESS_END - PAGE_BYTES, &page).unwrap();
         store.write(1, 0, &[]).unwrap();
         assert_eq!(store.bytes(), PAGE_BYTES);
@@ -421,11 +434,13 @@ mod tests {
         for process in 0..most {
             many.set_excluded(process, Ranges::new()).unwrap();
         }
+
         assert!(matches!(many.mark_missing(most, &Ranges::new()), Err(PageStoreError::Processes)));
         assert!(matches!(many.write(most, 0, &[]), Err(PageStoreError::Processes)));
         many.set_excluded(0, all()).unwrap();
         many.remove_process(0);
         many.set_excluded(most, all()).unwrap();
+
         let half: Ranges = (0..EXCLUDED_RANGES_MAX as u64 / 2)
             .map(|page| Span { start: 2 * page * PAGE_BYTES, end: (2 * page + 1) * PAGE_BYTES })
             .collect();
@@ -433,6 +448,7 @@ mod tests {
         torn.set_excluded(1, half.clone()).unwrap();
         torn.set_excluded(1, half.clone()).unwrap();
         torn.set_excluded(2, half.clone()).unwrap();
+
         assert!(matches!(torn.set_excluded(3, all()), Err(PageStoreError::Ranges)));
     }
 }

@@ -132,6 +132,7 @@ impl Credentials {
         set_groups(supplementary_groups, script);
         call!(script, setresgid(groups[0], groups[1], groups[2]));
         call!(script, setresuid(users[0], users[1], users[2]));
+
         if [users[3], groups[3]] != [users[1], groups[1]] {
             call!(script, setfsgid(groups[3]));
             call!(script, setfsuid(users[3]));
@@ -198,6 +199,7 @@ mod tests {
                 bounding,
                 ambient,
             };
+
             credentials.restore(&sandbox, &mut Script::default()).is_ok()
         };
 

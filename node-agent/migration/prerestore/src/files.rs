@@ -242,6 +242,7 @@ impl Files {
             Object::Unix(socket) => return socket.create(id, &self.open, tables),
         };
         tables.settle(id, fd);
+
         Ok(())
     }
 }

@@ -281,6 +281,7 @@ impl Change {
             Self::Map(mapping) => return mapping.map(shared, script),
             Self::MoveVdso { from, to } => return move_vdso(from, to, script),
         };
+
         Ok(())
     }
 }
@@ -354,11 +355,13 @@ impl LateMemory {
             for (_, advice) in SET_BY_MADVISE.into_iter().filter(|(flag, _)| flags & flag != 0) {
                 call!(script, madvise(span.start, span.bytes(), advice));
             }
+
             if flags & LOCKED != 0 {
                 call!(
                     script,
                     mlock2(span.start, span.bytes(), u32::from(flags & LOCKED_ON_FAULT != 0))
                 );
+
                 if flags & PROTECTION == 0 {
                     // The pages are locked, but can't be faulted in.
                     script.tolerating(libc::ENOMEM);
@@ -401,6 +404,7 @@ pub(crate) fn verify(pid: i32, mappings: &[Mapping]) -> Result<()> {
             return Err(Error::Differs(format!("the mapping at {:#x}", span.start)));
         }
     }
+
     Ok(())
 }
 

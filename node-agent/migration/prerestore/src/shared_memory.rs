@@ -124,11 +124,13 @@ impl SharedState {
         script.switch_to(INIT);
         self.owner.restore(fd, script);
         call!(script, ftruncate(fd, self.size_bytes));
+
         let exec_seal = self.seals & libc::F_SEAL_EXEC.cast_unsigned();
         if exec_seal != 0 {
             // Linux 6.1 lacks it.
             call!(script, fcntl(fd, libc::F_ADD_SEALS, exec_seal)).tolerating(libc::EINVAL);
         }
+
         call!(script, fcntl(fd, libc::F_ADD_SEALS, self.seals & !exec_seal));
         Ok(())
     }

@@ -108,6 +108,7 @@ impl Pending {
                 None => call!(script, rt_sigqueueinfo(process, *signal, &info[..])),
             };
         }
+
         Ok(())
     }
 }

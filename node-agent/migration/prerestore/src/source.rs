@@ -139,11 +139,13 @@ impl Source {
             for (&number, follower) in &self.containers {
                 clocks.insert(number, Clocks::of(follower.spec.container.init)?);
             }
+
             sink.update(&Update::Begin {
                 platform: Platform::of_this_node(),
                 replaces_vdso: self.replaces_vdso,
                 clocks,
             })?;
+
             self.has_begun = true;
         }
 

@@ -135,6 +135,7 @@ impl State {
             self.files.processes().eq(self.processes.keys()),
             Error::Invalid("set of file tables"),
         )?;
+
         for (id, process) in &self.processes {
             let mut ids = process.threads.iter().map(|(thread, _)| thread.id);
             let is_same = ids.next() == Some(*id)
@@ -142,11 +143,13 @@ impl State {
                 && BTreeSet::from_iter(ids) == tree[id].threads;
             require(is_same, Error::Invalid("set of threads"))?;
         }
+
         let is_valid = |zombie: &Zombie| {
             zombie.id != INIT
                 && !self.processes.contains_key(&zombie.id)
                 && zombie.node.has_parent_in(tree)
         };
+
         require(
             self.zombies.len() <= ZOMBIES_MAX && self.zombies.iter().all(is_valid),
             Error::Invalid("zombie"),
@@ -169,6 +172,7 @@ impl State {
                 tree.insert(*id, node);
             }
         }
+
         tree::join_groups(&self.groups, script);
         for zombie in &self.zombies {
             zombie.exit(script);
@@ -194,6 +198,7 @@ impl State {
             for context in &process.aio {
                 context.restore(script)?;
             }
+
             if let Some(replacement) = &baseline.vdso {
                 process
                     .vdso
@@ -201,6 +206,7 @@ impl State {
                     .ok_or(Error::Invalid("vDSO"))?
                     .restore(replacement, script)?;
             }
+
             process.settings.restore_before_files(script)?;
             script.push(Step::InBackground);
         }

@@ -57,6 +57,7 @@ impl Unclaimed {
                 lines.insert(id.ok_or(Unsupported::Ipc)?, line.to_owned());
             }
         }
+
         Ok(Self(lines))
     }
 
@@ -72,6 +73,7 @@ impl Unclaimed {
                 ids.insert(id);
             }
         }
+
         ids.iter()
             .map(|id| Segment::read(&self.0.remove(id).ok_or(Unsupported::Ipc)?, mappings, spec))
             .collect()

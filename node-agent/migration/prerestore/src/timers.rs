@@ -93,6 +93,7 @@ impl Clocks {
         let [monotonic_s, monotonic_ns, boot_s, boot_ns] = numbers[..] else {
             return Err(io::ErrorKind::InvalidData.into());
         };
+
         Ok(Self {
             monotonic_ns: monotonic_s * SECOND_NS + monotonic_ns,
             boot_ns: boot_s * SECOND_NS + boot_ns,

@@ -177,10 +177,12 @@ pub(crate) fn join_groups(groups: &BTreeMap<Id, Id>, script: &mut Script) {
         if !has_leader {
             spawn_child(group, members[0], script);
         }
+
         for &id in [&group].into_iter().chain(&members) {
             script.switch_to(id);
             call!(script, setpgid(0, group));
         }
+
         if !has_leader {
             exit(group, 0, script);
             reap(group, members[0], script);

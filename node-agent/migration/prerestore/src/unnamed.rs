@@ -66,9 +66,11 @@ impl SmallFile {
             if total_bytes > BYTES_MAX {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }
+
             let mut bytes = vec![0; extent.clone().count()];
             file.read_exact_at(&mut bytes, extent.start)?;
             extents.push((extent.start, bytes.into()));
+
             Ok(())
         })?;
 
@@ -80,6 +82,7 @@ impl SmallFile {
                 name = CString::new(format!(".dray-deleted-{}", metadata.ino()))
                     .map_err(io::Error::from)?;
             }
+
             let times = times_of(&root.metadata(path)?);
             let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from)?;
             directory = Some((NamedFile { path, inode: None, is_in_image: false }, times));
@@ -116,12 +119,14 @@ impl SmallFile {
         } else {
             call!(script, memfd_create(&*self.name, libc::MFD_ALLOW_SEALING)).returning(SCRATCH_FD);
         }
+
         script.keep_scratch_as(fd);
 
         call!(script, ftruncate(fd, self.size_bytes));
         for (offset, bytes) in &self.extents {
             script.write_at(fd, *offset, bytes);
         }
+
         self.owner.restore(fd, script);
         set_times(fd, self.times, script);
         Ok(())

@@ -14,12 +14,14 @@ pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
     let mut file = File::open(&path)?.take(TEXT_BYTES_MAX);
     let mut text = String::with_capacity(8 << 10);
     file.read_to_string(&mut text)?;
+
     if file.limit() == 0 {
         return Err(io::Error::other(format!(
             "{} exceeds {TEXT_BYTES_MAX} bytes",
             path.as_ref().display()
         )));
     }
+
     Ok(text)
 }
 

@@ -77,11 +77,13 @@ impl Checksums {
             Some(format!("{name} {}", difference(self.items.get(name), target.items.get(name))?))
         });
         let mut named: Vec<_> = differences.by_ref().take(NAMED_DIFFERENCES_MAX).collect();
+
         named.extend(
             Some(differences.count())
                 .filter(|more| *more > 0)
                 .map(|more| format!("and {more} more")),
         );
+
         if named.is_empty() { Ok(()) } else { Err(ContentsDiffer(named.join("; "))) }
     }
 
@@ -105,6 +107,7 @@ impl Checksums {
                 *sum = sum.wrapping_add(XxHash3_64::oneshot_with_seed(at, page));
             }
         }
+
         let added = regions.len() - known;
         self.count(added)
     }
@@ -159,9 +162,11 @@ pub fn for_each_extent(
         if start >= end {
             break;
         }
+
         at = seek(file, SeekFrom::Hole(start))?.next_multiple_of(PAGE as u64).min(end);
         visit(start - start % PAGE as u64..at)?;
     }
+
     Ok(())
 }
 
@@ -173,16 +178,19 @@ fn difference(source: Option<&ItemChecksums>, target: Option<&ItemChecksums>) ->
         (Some(_), None) => return Some("is missing on the target".to_owned()),
         (None, _) => return Some("exists only on the target".to_owned()),
     };
+
     if source.attributes != target.attributes {
         return Some(format!(
             "has {} on the source, and {} on the target",
             source.attributes, target.attributes
         ));
     }
+
     let all = source.regions.keys().chain(target.regions.keys());
     let different: BTreeSet<_> =
         all.filter(|at| source.regions.get(at) != target.regions.get(at)).collect();
     let first = different.first()?.saturating_mul(REGION_BYTES);
+
     let others = if different.len() > 1 {
         format!(" and in {} more", different.len() - 1)
     } else {
@@ -228,6 +236,7 @@ mod tests {
             let found = of_file(size, &[a, b]).compare(&target).err();
             assert_eq!(found.as_ref().map(|found| found.0.as_str()), expected);
         }
+
         assert!(Checksums::default().compare(&of_file(1, &[])).is_err());
     }
 }

@@ -105,15 +105,18 @@ impl Freezer {
                 self.set(true)?;
                 last_request = Some(Instant::now());
             }
+
             if self.is_frozen()? {
                 return Ok(());
             }
+
             if started.elapsed() > timeout {
                 return Err(FreezerError::NotFrozen {
                     path: self.dir.clone(),
                     waited_ms: started.elapsed().as_millis(),
                 });
             }
+
             thread::sleep(POLL_INTERVAL);
         }
     }
@@ -187,6 +190,7 @@ impl Freezer {
             .write(true)
             .open(&path)
             .and_then(|mut file| file.write_all(value.as_bytes()));
+
         Ok(written.context(format_args!("write {value:?} to {}", path.display()))?)
     }
 

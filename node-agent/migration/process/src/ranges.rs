@@ -98,10 +98,12 @@ impl Ranges {
         if span.is_empty() {
             return;
         }
+
         if self.0.last().is_none_or(|last| last.end < span.start) {
             self.0.push(span);
             return;
         }
+
         // Merge the new range with all overlapping or adjacent ranges.
         let from = self.0.partition_point(|have| have.end < span.start);
         let to = from + self.0[from..].partition_point(|have| have.start <= span.end);
@@ -116,6 +118,7 @@ impl Ranges {
         if span.is_empty() {
             return;
         }
+
         let from = self.first_ending_after(span.start);
         let to = from + self.0[from..].partition_point(|have| have.start < span.end);
         let touched = &self.0[from..to];
@@ -157,6 +160,7 @@ impl Ranges {
         } {
             merged.append(span);
         }
+
         merged
     }
 
@@ -174,6 +178,7 @@ impl Ranges {
                 right.next()
             };
         }
+
         common
     }
 
@@ -193,6 +198,7 @@ impl Ranges {
             }
             rest.append(span);
         }
+
         rest
     }
 

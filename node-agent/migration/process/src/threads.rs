@@ -46,6 +46,7 @@ pub fn map_in_parallel<T: Send, R: Send>(
     work: impl Fn(T) -> R + Sync,
 ) -> Vec<R> {
     static CPUS: OnceLock<usize> = OnceLock::new();
+
     let cpus = *CPUS
         .get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX));
     let items = items.into_iter();
@@ -53,6 +54,7 @@ pub fn map_in_parallel<T: Send, R: Send>(
     let pending = Mutex::new(items.enumerate());
     let next = || pending.lock().unwrap_or_else(PoisonError::into_inner).next();
     let drain = || std::iter::from_fn(next).map(|(at, item)| (at, work(item))).collect::<Vec<_>>();
+
     let mut results = thread::scope(|scope| {
         // A thread that can't be spawned only makes the work slower.
         let helpers: Vec<_> =
@@ -64,5 +66,6 @@ pub fn map_in_parallel<T: Send, R: Send>(
         results
     });
     results.sort_unstable_by_key(|(at, _)| *at);
+
     results.into_iter().map(|(_, result)| result).collect()
 }

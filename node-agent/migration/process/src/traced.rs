@@ -42,6 +42,7 @@ pub fn wait_untraced(freezer: &Freezer, timeout: Duration) -> Result<(), TracedE
         let held =
             pids.iter().find_map(|pid| Some((*pid, tracers(*pid).into_iter().find(outside)?)));
         let Some((pid, tracer)) = held else { return Ok(()) };
+
         if started.elapsed() > timeout {
             return Err(TracedError::StillTraced {
                 pid,
@@ -49,6 +50,7 @@ pub fn wait_untraced(freezer: &Freezer, timeout: Duration) -> Result<(), TracedE
                 waited_ms: started.elapsed().as_millis(),
             });
         }
+
         thread::sleep(POLL_INTERVAL);
     }
 }

@@ -76,6 +76,7 @@ fn compose(pid: i32, walker: &VmaWalker) -> io::Result<String> {
         };
         text.extend([line, "\nVmFlags: ", &names, "\n"]);
     }
+
     if mappings.next().is_some() { Err(mismatch_error()) } else { Ok(text) }
 }
 
@@ -93,6 +94,7 @@ fn self_test(walker: &VmaWalker) -> io::Result<bool> {
             return Ok(true);
         }
     }
+
     Ok(false)
 }
 

@@ -32,9 +32,11 @@ pub(super) fn hand_over(
             .iter()
             .find(|other| other.path == *mount)
             .map_or(&spec.root, |other| &other.source);
+
         let name = origin.stand_in();
         let id = [origin.device, origin.inode];
         let file = staged.join(&name);
+
         // CRIU makes a ghost for each use of a file whose inode number has more than 32 bits.
         let same = ghosts.iter().filter(|ghost| ghost.id == id);
         for (ghost, size) in same.filter_map(|ghost| Some((ghost, ghost.size?))) {
@@ -45,8 +47,10 @@ pub(super) fn hand_over(
                     .path_context("link", &file)?;
             }
         }
+
         fs::remove_file(&file).path_context("remove", &file)?;
     }
+
     Ok(())
 }
 
@@ -54,6 +58,7 @@ fn complete(path: &Path, ghost: &Ghost, size: u64, spec: &RestoreSpec) -> io::Re
     let file = File::options().write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
     let Ghost { uid, gid, mode, times, .. } = *ghost;
     set_attributes(file.as_fd(), MemfdAttributes { uid, gid, mode, size, seals: 0 }, spec)?;
+
     let [accessed, modified] = times.map(|[seconds, microseconds]| {
         let since =
             Duration::from_secs(seconds).saturating_add(Duration::from_micros(microseconds));

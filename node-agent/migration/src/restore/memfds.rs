@@ -33,12 +33,14 @@ pub(super) fn hand_over(
         })
         .unzip();
     let mut used = make_external(&spec.images, &keys)?;
+
     let mut inherited = Vec::new();
     let mut seals = PendingSeals::default();
     for (key, file) in keys.into_iter().zip(files) {
         let Some(attributes) = used.remove(&key) else { continue };
         set_attributes(file.as_fd(), attributes, spec)
             .context("set the size and owner of a memfd")?;
+
         let fd = inject_syscalls(criu, |session| {
             let fd = session.install_fd(file.as_fd())?;
             // CRIU's wrapper script may not have called exec yet.
@@ -47,8 +49,10 @@ pub(super) fn hand_over(
             session.syscall(libc::SYS_fcntl, arguments).map(|_| fd)
         });
         inherited.push(InheritFd { key: inherit_key(key), fd: fd.map_err(RestoreError::Memfd)? });
+
         seals.0.push((file, SealFlags::from_bits_retain(attributes.seals)));
     }
+
     Ok((inherited, seals))
 }
 
@@ -65,9 +69,11 @@ pub(super) fn set_attributes(
         mapped.or(ranges.is_empty().then_some(id)).ok_or(io::ErrorKind::PermissionDenied)
     };
     let uid = Uid::from_raw(on_host(attributes.uid)?);
+
     let gid = Gid::from_raw(on_host(attributes.gid)?);
     ftruncate(file, attributes.size)?;
     fchown(file, Some(uid), Some(gid))?;
+
     Ok(fchmod(file, Mode::from_raw_mode(attributes.mode))?)
 }
 

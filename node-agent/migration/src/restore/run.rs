@@ -97,6 +97,7 @@ impl<'a> RestoreRun<'a> {
                 added_restrictions: self.inputs.added_restrictions,
             });
         };
+
         self.kill_all();
         kill_orphan(&cause, self.init);
         Err(match (self.verify_error, self.joiner.and_then(NamespaceJoiner::failure), cause) {
@@ -112,6 +113,7 @@ impl<'a> RestoreRun<'a> {
         self.init = notification.pid.or(self.init);
         self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
         self.trace(&notification.event)?;
+
         match notification.event {
             CriuEvent::SetupNamespaces => {
                 self.enter_cgroups()?;
@@ -126,14 +128,17 @@ impl<'a> RestoreRun<'a> {
                     .context("seal a memfd")
                     .map_err(|error| refusal(&error))?;
                 self.load_expected()?;
+
                 // Comes second, because replacing a descriptor releases its locks.
                 self.reacquire_locks()?;
                 let post_restore_time = self.lap();
                 self.phases.restore += post_restore_time;
+
                 let result = (self.hook)(notification);
                 for expected in self.expected.iter_mut() {
                     expected.start_early_inspection(self.spec.verify);
                 }
+
                 self.phases.held = self.lap();
                 result
             }
@@ -250,6 +255,7 @@ impl<'a> RestoreRun<'a> {
         let freezer = self.freezer()?;
         let tree = &self.inputs.cgroups;
         tree.create(&freezer).map_err(|error| refusal(&error))?;
+
         let entered = self.spec.cgroups.iter().try_for_each(|dir| {
             let dir = &if dir == freezer.dir() { dir.join(tree.of_init()) } else { dir.clone() };
             fs::write(dir.join("cgroup.procs"), init.to_string())
@@ -271,6 +277,7 @@ fn kill_orphan(cause: &CriuSessionError, init: Option<i32>) {
     let (CriuSessionError::Exited { .. }, Some(init)) = (cause, init.map(Pid::from_raw)) else {
         return;
     };
+
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     if waitid(Id::Pid(init), flags).is_ok() {
         // Init may already have died together with CRIU.

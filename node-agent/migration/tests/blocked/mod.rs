@@ -19,5 +19,6 @@ pub fn run(ready: impl Fn()) {
         }
     });
     ready();
+
     thread::park();
 }

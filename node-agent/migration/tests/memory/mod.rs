@@ -32,6 +32,7 @@ pub(crate) fn take(pid: i32, process: u32, store: &mut PageStore) -> Ranges {
             store_all_but_zeros(process, start, pages, store);
         }
     }
+
     store.set_excluded(process, mappings.clone()).expect("within the range limit");
     mappings
 }
@@ -71,6 +72,7 @@ fn present(pid: i32, mappings: &Ranges) -> Vec<Span> {
             }
         }
     }
+
     let pieces = |span: Span| {
         let starts = (span.start..span.end).step_by(1 << 20);
         starts.map(move |start| Span { start, end: span.end.min(start + (1 << 20)) })

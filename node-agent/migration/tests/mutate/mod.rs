@@ -35,11 +35,13 @@ pub fn run(ready: impl FnOnce()) -> ! {
     for number in 1..3 {
         thread::spawn(move || Mutator::new(seed + 1000 * number).run(None));
     }
+
     if std::env::var(LEAF).is_ok() {
         thread::spawn(move || Mutator::new(seed).run(None));
         thread::sleep(Duration::from_millis(200));
         std::process::exit(0);
     }
+
     ready();
     Mutator::new(seed).run(Some(seed));
     unreachable!("the mutator never returns")
@@ -55,6 +57,7 @@ pub fn run_commands(report: impl Fn(&str)) {
     let mapping =
         Mapping { start: start.expect("mmap").addr(), pages: 64, writable: true, pages_max: 64 };
     own.mappings.push(mapping);
+
     let touch = |page: usize, write: bool| {
         let at = ptr::with_exposed_provenance_mut::<u8>(mapping.start + page * PAGE);
         // SAFETY: the address is within the mapping created above.
@@ -69,6 +72,7 @@ pub fn run_commands(report: impl Fn(&str)) {
     for page in 0..32 {
         touch(page, true);
     }
+
     report("ready");
     report(&mapping.start.to_string());
     for line in std::io::stdin().lines().map_while(Result::ok) {
@@ -121,6 +125,7 @@ impl Mutator {
         if self.mappings.len() < 4 {
             self.map();
         }
+
         let at = self.random.random_range(0..self.mappings.len());
         match self.random.random_range(0..100) {
             0..4 if self.mappings.len() < 12 => self.map(),
@@ -141,6 +146,7 @@ impl Mutator {
             .random
             .random_ratio(1, 4)
             .then(|| File::open("/proc/self/exe").expect("the test binary"));
+
         // Accessing a mapping past the end of its file raises SIGBUS, and a stripped test binary is
         // small.
         let file_pages = file.as_ref().map(|file| {
@@ -148,17 +154,20 @@ impl Mutator {
         });
         let pages_max =
             file_pages.map_or(usize::MAX, |pages| pages - 100).min(MAPPING_PAGES_MAX + 100);
+
         let pages = if self.random.random_ratio(1, 10) {
             MAPPING_PAGES_MAX.min(pages_max)
         } else {
             self.random.random_range(1..80)
         };
+
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // Hint at a nearby address, which often reuses a recently unmapped range.
         let hint = self.mappings.last().map_or(0, |last| last.start.wrapping_sub(pages * PAGE));
         let hint = ptr::without_provenance_mut(hint);
         let length = pages * PAGE;
         let offset = PAGE as u64 * self.random.random_range(0..100);
+
         // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
         let start = unsafe {
             match file {
@@ -171,6 +180,7 @@ impl Mutator {
         if pages == MAPPING_PAGES_MAX && self.random.random() {
             self.advise(mapping, 0..pages, Advice::LinuxHugepage);
         }
+
         self.mappings.push(mapping);
     }
 
@@ -185,6 +195,7 @@ impl Mutator {
         if !mapping.writable {
             return;
         }
+
         let zeros = self.random.random_ratio(1, 8);
         for page in self.some_pages(mapping) {
             let word: u64 = if zeros { 0 } else { self.random.next_u64() };
@@ -240,6 +251,7 @@ impl Mutator {
         // SAFETY: this thread owns the mapping, and uses only its new address afterwards.
         let moved =
             unsafe { mremap(start, mapping.pages * PAGE, pages * PAGE, MremapFlags::MAYMOVE) };
+
         // mremap fails if the range has been split into several VMAs.
         if let Ok(start) = moved {
             self.mappings[at] = Mapping { start: start.addr(), pages, ..mapping };
@@ -254,6 +266,7 @@ impl Mutator {
         } else {
             MprotectFlags::empty()
         };
+
         let start = ptr::with_exposed_provenance_mut(mapping.start);
         // SAFETY: this thread owns the mapping, and doesn't access it while it is protected.
         unsafe { mprotect(start, mapping.pages * PAGE, access) }.expect("mprotect");
@@ -307,9 +320,11 @@ impl Mutator {
                     self.write(at);
                     thread::sleep(Duration::from_micros(300));
                 }
+
                 if seed.is_multiple_of(3) {
                     again(seed).env(LEAF, "1").exec_now();
                 }
+
                 // SAFETY: `_exit` terminates the child without running any of the parent's cleanup.
                 unsafe { libc::_exit(0) }
             }

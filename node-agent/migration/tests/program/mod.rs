@@ -52,6 +52,7 @@ impl TestProcess {
             .args(["program", "--exact", "--nocapture"])
             .env(ROLE, role)
             .env("RUST_TEST_THREADS", "1");
+
         let mut program = Self::spawn(&mut command);
         program.expect_line("ready");
         program
@@ -63,6 +64,7 @@ impl TestProcess {
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn");
         let output = BufReader::new(child.stdout.take().expect("piped stdout"));
         let (sender, lines) = channel();
+
         thread::spawn(move || {
             // Only lines marked with "> " are for us. The rest is output of the child's test
             // harness.
@@ -70,6 +72,7 @@ impl TestProcess {
             let mut marked = marked.filter_map(|line| Some(line.split_once("> ")?.1.to_owned()));
             marked.try_for_each(|line| sender.send(line))
         });
+
         Self { child, lines }
     }
 
@@ -109,6 +112,7 @@ pub struct Cgroup(pub Freezer);
 impl Cgroup {
     pub fn make() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
+
         let known = ["/sys/fs/cgroup/freezer", "/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
         let top = known
             .iter()
@@ -117,6 +121,7 @@ impl Cgroup {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = Path::new(top).join(format!("dray-program-{}-{number}", std::process::id()));
         fs::create_dir(&dir).expect("cgroup");
+
         Self(Freezer::at(dir).expect("freezer"))
     }
 

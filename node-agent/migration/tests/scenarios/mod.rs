@@ -24,6 +24,7 @@ pub(crate) fn run(scenario: &str) -> ! {
         reap(child);
         exit(0)
     }
+
     set_pdeathsig(Signal::SIGKILL).expect("die with the test");
     let played = std::panic::catch_unwind(|| play(scenario));
     // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
@@ -137,6 +138,7 @@ impl Memory {
             )
         };
         assert!(start != libc::MAP_FAILED, "{}", io::Error::last_os_error());
+
         Self { start: start.cast(), bytes: new_bytes.min(self.bytes), ..self }
     }
 
@@ -169,6 +171,7 @@ fn map(bytes: usize) -> *mut u8 {
 fn content(seed: u64, page: usize) -> [u64; PAGE / 8] {
     let mut state = (page as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
         ^ seed.wrapping_mul(0xd134_2543_de82_ef95);
+
     // Without optimization, an iterator would be several times slower than this loop.
     let mut words = [0; PAGE / 8];
     let mut at = 0;
@@ -179,6 +182,7 @@ fn content(seed: u64, page: usize) -> [u64; PAGE / 8] {
         words[at] = state | 1;
         at += 1;
     }
+
     words
 }
 
@@ -205,6 +209,7 @@ fn on_threads(count: usize, children: &[i32], work: impl Fn(usize) + Sync) {
                 work(number);
             });
         }
+
         thread::sleep(std::time::Duration::from_millis(20));
         wait(children);
         barrier.wait();
@@ -254,13 +259,16 @@ fn fork_often() {
                 memory.part(number * 1024 + 512, 1024).check();
                 memory.page(16000).fill(1);
                 grandchild.filter(|pid| *pid > 0).into_iter().for_each(reap);
+
                 // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
                 unsafe { libc::_exit(0) };
             }
+
             memory.check_page(number * 2500);
             child
         })
         .collect();
+
     memory.check();
     children.into_iter().for_each(reap);
     memory.check();
@@ -286,6 +294,7 @@ fn crowd() {
     let memory = Memory::filled(2 * MIB, 37);
     let (mut gate, opener) = io::pipe().expect("a pipe");
     wait(&[]);
+
     let child = |number| {
         let child = forked();
         if child.is_none() {
@@ -298,11 +307,13 @@ fn crowd() {
             // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
             unsafe { libc::_exit(0) };
         }
+
         child.expect("the parent")
     };
     let children: Vec<i32> = (0..200).map(child).collect();
     drop(opener);
     children.into_iter().for_each(reap);
+
     memory.check();
 }
 
@@ -314,6 +325,7 @@ fn many_children(act: fn(Memory)) {
     let memory = Memory { start: map(UNTOUCHED_BYTES), bytes: UNTOUCHED_BYTES, seed: 0, first: 0 };
     let (mut gate, opener) = io::pipe().expect("a pipe");
     wait(&[]);
+
     let child = |_| {
         forked().unwrap_or_else(|| {
             set_pdeathsig(Signal::SIGKILL).expect("die with the test");
@@ -327,6 +339,7 @@ fn many_children(act: fn(Memory)) {
     };
     let children: Vec<i32> = (0..200).map(child).collect();
     drop(opener);
+
     children.into_iter().for_each(reap);
 }
 
@@ -342,6 +355,7 @@ fn change() {
     let memory = Memory::filled(128 * MIB, 11);
     let mut parts: Vec<Memory> = (0..64).map(|number| memory.part(number * 512, 512)).collect();
     wait(&[]);
+
     let mut rng = Lcg(3);
     for round in 0..200 {
         let at = rng.below(parts.len());
@@ -384,10 +398,12 @@ fn change() {
             }
             _ => part.check_page(rng.below(part.bytes / PAGE)),
         }
+
         if parts.len() < 8 {
             break;
         }
     }
+
     parts.iter().for_each(Memory::check);
 }
 
@@ -398,6 +414,7 @@ fn race() {
     let all: Vec<Vec<Memory>> = seeds
         .map(|seed| (0..40).map(|number| Memory::filled(64 * PAGE, seed * 100 + number)).collect())
         .collect();
+
     on_threads(all.len(), &[], |number| {
         let mut rng = Lcg(number as u64);
         for memory in &all[number] {
@@ -405,6 +422,7 @@ fn race() {
             let grown = memory.moved((64 + rng.below(64) + 1) * PAGE, None);
             let again = grown.moved(64 * PAGE, Some(spare));
             again.check_page(rng.below(64));
+
             if rng.below(3) == 0 {
                 again.check();
                 again.unmap();
@@ -420,27 +438,33 @@ fn calls() {
     let memory = Memory::filled(64 * MIB, 13);
     let file = tempfile::tempfile().expect("a file");
     let file: File = file;
+
     // SAFETY: the range is a live mapping of plain bytes.
     let bytes = unsafe { std::slice::from_raw_parts_mut(memory.start, memory.bytes) };
     let (mut reader, mut writer) = io::pipe().expect("a pipe");
     wait(&[]);
+
     // Start at the end, which the pager's background fill reaches last.
     use std::os::unix::fs::FileExt;
+
     let tail = bytes.len() - 8 * MIB;
     file.write_all_at(&bytes[tail..], 0).expect("write from missing memory");
     let mut copy = vec![0; 8 * MIB];
     file.read_exact_at(&mut copy, 0).expect("read");
     assert!(copy == bytes[tail..]);
+
     let middle = 32 * MIB;
     let pages = 256;
     file.read_exact_at(&mut bytes[middle..middle + pages * PAGE], 0)
         .expect("read into missing memory");
     assert!(bytes[middle..middle + pages * PAGE] == copy[..pages * PAGE]);
+
     for at in (16 * MIB..17 * MIB).step_by(3 * PAGE) {
         writer.write_all(&bytes[at..at + 16]).expect("write to a pipe");
         reader.read_exact(&mut bytes[at + 24 * MIB..at + 24 * MIB + 16]).expect("read from a pipe");
         assert!(bytes[at..at + 16] == bytes[at + 24 * MIB..at + 24 * MIB + 16]);
     }
+
     memory.part(0, 16 * MIB / PAGE).check();
     assert!(file.as_raw_fd() > 2);
 }
@@ -480,20 +504,25 @@ fn processes() {
             let Some(child) = forked() else {
                 let own = Memory::filled(16 * MIB, 100 + number);
                 drop(opener);
+
                 // The read returns when the last writer closes the pipe.
                 let _end = gate.read(&mut [0]);
                 memory.check();
                 own.check();
+
                 // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
                 unsafe { libc::_exit(0) };
             };
             gates.push(opener);
+
             child
         })
         .collect();
+
     let shared = Arc::new(memory);
     thread::sleep(std::time::Duration::from_millis(300));
     wait(&children);
+
     // Later children have inherited the write ends of earlier children's pipes.
     gates.clear();
     shared.check();
@@ -508,6 +537,8 @@ fn exec() {
         assert!(Command::new("/bin/true").status().expect("run").success());
         memory.check_page(number * 1000);
     }
+
     use std::os::unix::process::CommandExt;
+
     panic!("{}", Command::new("/bin/true").exec());
 }

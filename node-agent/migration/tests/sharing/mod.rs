@@ -19,6 +19,7 @@ pub fn run(ready: impl Fn()) {
     let access = ProtFlags::READ | ProtFlags::WRITE;
     let file = memfd_create("shared", MemfdFlags::CLOEXEC).expect("memfd");
     ftruncate(&file, (PAGES * PAGE) as u64).expect("size");
+
     // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
     let (named, nameless) = unsafe {
         (
@@ -26,11 +27,13 @@ pub fn run(ready: impl Fn()) {
             mmap_anonymous(ptr::null_mut(), PAGES * PAGE, access, MapFlags::SHARED).expect("mmap"),
         )
     };
+
     ready();
     let mut random = StdRng::seed_from_u64(1);
     loop {
         let page = random.random_range(0..PAGES);
         let value = random.random();
+
         // SAFETY: the offset is within both mappings, which are never unmapped.
         let at = [named, nameless].map(|start| unsafe { start.cast::<u8>().byte_add(page * PAGE) });
         match random.random_range(0..10) {
@@ -45,8 +48,10 @@ pub fn run(ready: impl Fn()) {
 /// Maps 1 TiB of shared memory in which only the last page has content, and waits.
 pub fn hold_sparse(ready: impl Fn()) {
     const BYTES: usize = 1 << 40;
+
     let file = memfd_create("sparse", MemfdFlags::CLOEXEC).expect("memfd");
     pwrite(&file, &[1], BYTES as u64 - 1).expect("write");
+
     // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
     unsafe {
         mmap(ptr::null_mut(), BYTES, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, &file, 0)

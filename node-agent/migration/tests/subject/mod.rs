@@ -38,6 +38,7 @@ impl Subject {
             .spawn()
             .expect("spawn the test subject");
         let stdin = child.stdin.take().expect("piped");
+
         let mut stderr = BufReader::new(child.stderr.take().expect("piped"));
         let mut line = String::new();
         while !line.starts_with("waiting") {
@@ -47,16 +48,20 @@ impl Subject {
                 "the test subject exited before it was ready"
             );
         }
+
         let pids =
             line.split_ascii_whitespace().skip(1).map(|pid| pid.parse().expect("a pid")).collect();
+
         // Any further output is error messages, so forward it.
         thread::spawn(move || {
             stderr.lines().map_while(Result::ok).for_each(|line| eprintln!("subject: {line}"))
         });
+
         let subject = Self { child, stdin, pids };
         for pid in subject.pids.iter() {
             wait_until_asleep(*pid);
         }
+
         subject
     }
 
@@ -77,8 +82,10 @@ impl Subject {
                 }
                 Ok::<_, InjectError>(())
             });
+
             discarded.expect("discard the memory");
         }
+
         store
     }
 
@@ -129,6 +136,7 @@ fn wait_until_asleep(pid: i32) {
         stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('S'))
     };
     let mut idle_checks = 0;
+
     wait_for("the test subject to sleep", || {
         let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("tasks");
         let all = tasks.flatten().all(asleep);

@@ -18,6 +18,7 @@ pub fn remap_on_command(report: impl Fn(&str)) {
     let area =
         unsafe { mmap_anonymous(ptr::null_mut(), 5 * TABLE_BYTES, access, MapFlags::PRIVATE) }
             .expect("mmap");
+
     // SAFETY: the range is the mapping created above, and this advice doesn't change its content.
     unsafe { madvise(area, 5 * TABLE_BYTES, Advice::LinuxNoHugepage) }.expect("madvise");
     let first = area.map_addr(|address| address.next_multiple_of(TABLE_BYTES));
@@ -27,13 +28,16 @@ pub fn remap_on_command(report: impl Fn(&str)) {
     fill(to, 2);
     report("ready");
     report(&to.addr().to_string());
+
     let mut line = String::new();
     std::io::stdin().read_line(&mut line).expect("a command");
+
     // SAFETY: both ranges are within the mapping created above, and nothing refers to their old
     // content.
     unsafe { mremap_fixed(from, TABLE_BYTES, TABLE_BYTES, MremapFlags::MAYMOVE, to) }
         .expect("mremap");
     report("done");
+
     std::thread::park();
 }
 

@@ -34,11 +34,13 @@ pub(crate) fn snapshot_tree(root: &Path) -> BTreeMap<PathBuf, EntrySnapshot> {
         }
         found.insert(path.strip_prefix(root).unwrap().to_owned(), snapshot_entry(&path));
     }
+
     let mut first = HashMap::new();
     for (path, fact) in &mut found {
         let inode = fs::symlink_metadata(root.join(path)).unwrap().ino();
         fact.same_as = first.entry(inode).or_insert(path.clone()).clone();
     }
+
     found
 }
 
@@ -52,6 +54,7 @@ fn snapshot_entry(path: &Path) -> EntrySnapshot {
     } else {
         Vec::new()
     };
+
     EntrySnapshot {
         kind: format!("{kind:?}"),
         mode: meta.mode(),

@@ -10,11 +10,13 @@ fn main() -> ExitCode {
     if let Some(code) = dray_runtime::dispatch(std::env::args_os()) {
         return code;
     }
+
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [command, containers, run, bundle] = args.as_slice() else { return usage() };
     if command != "run" {
         return usage();
     }
+
     match run_to_completion(containers, run, bundle) {
         Ok(code) => ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)),
         Err(error) => {
@@ -40,10 +42,12 @@ fn run_to_completion(
     let container = Runtime::new(PathBuf::from(containers), PathBuf::from(run))?.create(&bundle)?;
     let mut events = container.events()?;
     container.start()?;
+
     while let Some(event) = events.next()? {
         if let ShimEvent::Exited { exit } = event {
             return Ok(exit.code);
         }
     }
+
     Err("shim exited unexpectedly".into())
 }

@@ -112,6 +112,7 @@ impl Cgroup {
             // The process may have exited already, which is fine.
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
+
         match freezer.version {
             // A process frozen by the v1 freezer handles the signal only once thawed.
             CgroupVersion::V1 => {
@@ -134,6 +135,7 @@ impl Cgroup {
                     .flat_map(|(_, pids)| pids),
             );
         }
+
         pids.sort_unstable();
         pids.dedup();
         Ok(pids)
@@ -156,6 +158,7 @@ impl Cgroup {
                 thread::sleep(CGROUP_POLL_INTERVAL);
             }
         }
+
         Ok(())
     }
 

@@ -21,10 +21,12 @@ impl Cgroup {
         {
             fs::write(dir.join(name), most.to_string()).path_context("write", dir.join(name))?;
         }
+
         for name in ["", "cgroup.procs", "cgroup.threads", "cgroup.subtree_control"] {
             chown(dir.join(name), Some(owner), Some(owner))
                 .path_context("delegate", dir.join(name))?;
         }
+
         Ok(())
     }
 

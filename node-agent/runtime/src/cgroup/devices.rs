@@ -75,11 +75,13 @@ fn program() -> Vec<u64> {
     program.extend(allow);
     program.extend([op(AND, 2, 0, 0xffff), op(SKIP_IF_EQUAL, 2, 2, CHARACTER_DEVICE)]);
     program.extend(deny);
+
     for (major, minor) in allowed() {
         program.push(op(SKIP_UNLESS_EQUAL, 3, 2 + u64::from(minor.is_some()), major));
         program.extend(minor.map(|minor| op(SKIP_UNLESS_EQUAL, 4, 2, minor)));
         program.extend(allow);
     }
+
     program.extend(deny);
     program
 }

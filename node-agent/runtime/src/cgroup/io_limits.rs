@@ -44,6 +44,7 @@ fn writes(version: CgroupVersion, IoRates { bytes, requests }: IoRates) -> Vec<(
         ("read_iops", "riops", requests[0]),
         ("write_iops", "wiops", requests[1]),
     ];
+
     let write = |(v1, v2, rate): (&str, &str, Option<u64>)| match version {
         CgroupVersion::V1 => (format!("blkio.throttle.{v1}_device"), rate.unwrap_or(0).to_string()),
         CgroupVersion::V2 => (

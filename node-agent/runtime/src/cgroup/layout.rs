@@ -58,16 +58,19 @@ impl CgroupRoot {
         if own.hierarchy(Controller::Freezer).is_none() {
             return Err(LayoutError::NoFreezer);
         }
+
         if path.is_absolute() {
             for hierarchy in own.hierarchies.iter_mut() {
                 hierarchy.dir = hierarchy.mount_point.clone();
             }
         }
+
         let relative = path.strip_prefix("/").unwrap_or(path);
         let plain = |part: Component<'_>| matches!(part, Component::Normal(_));
         if relative.as_os_str().is_empty() || !relative.components().all(plain) {
             return Err(LayoutError::BadPath { path: path.to_owned() });
         }
+
         Ok(Self { root: child_cgroup(&own, relative), own })
     }
 
@@ -126,6 +129,7 @@ fn delegated(root: &Hierarchy) -> String {
     if root.version == CgroupVersion::V1 {
         return String::new();
     }
+
     let name = |controller: &Controller| match controller {
         Controller::Cpu => Some("+cpu"),
         Controller::Memory => Some("+memory"),
@@ -193,12 +197,14 @@ fn own_cgroup(
         controllers.retain(|c| {
             !hierarchies.iter().any(|h| h.version == version && h.controllers.contains(c))
         });
+
         let own = paths.iter().find(|(names, _)| names.split(',').any(|name| name == key));
         if let (Some((_, path)), false) = (own, controllers.is_empty()) {
             let dir = directory_of(&mount, version, path);
             hierarchies.push(Hierarchy { version, controllers, mount_point: mount.point, dir });
         }
     }
+
     prefer_v2(&mut hierarchies);
     Cgroup { hierarchies }
 }

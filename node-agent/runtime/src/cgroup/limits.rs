@@ -80,6 +80,7 @@ impl From<&LinuxResources> for CgroupLimits {
             |value: Option<i64>| value.and_then(|v| u64::try_from(v).ok()).filter(|v| *v > 0);
         let cpu = resources.cpu().as_ref();
         let memory = resources.memory().as_ref();
+
         Self {
             cpu_shares: cpu.and_then(LinuxCpu::shares),
             cpu_quota_us: positive(cpu.and_then(LinuxCpu::quota)),
@@ -115,17 +116,21 @@ impl Cgroup {
         if let Some(shares) = limits.cpu_shares {
             self.set_cpu_shares(shares)?;
         }
+
         if let Some(quota) = limits.cpu_quota_us {
             let period_us = limits.cpu_period_us.unwrap_or(DEFAULT_PERIOD_US);
             self.set_cpu_quota(CpuQuota { quota_us: Some(quota), period_us })?;
         }
+
         if let Some(bytes) = limits.memory_bytes {
             self.set_memory_max(Some(bytes))?;
         }
+
         if let Some(bytes) = limits.memory_reservation_bytes {
             let memory = self.require_hierarchy(Controller::Memory)?;
             memory.memory().set_soft_limit(signed(bytes)).map_err(memory.error_mapper())?;
         }
+
         if let Some(pids) = limits.pids {
             let hierarchy = self.require_hierarchy(Controller::Pids)?;
             hierarchy
@@ -133,6 +138,7 @@ impl Cgroup {
                 .set_pid_max(MaxValue::Value(signed(pids)))
                 .map_err(hierarchy.error_mapper())?;
         }
+
         Ok(())
     }
 
@@ -145,13 +151,16 @@ impl Cgroup {
         let memory = self.require_hierarchy(Controller::Memory)?;
         limits.memory_bytes.map_or(Ok(()), |limit| self.check_uses_at_most(limit))?;
         self.set_cpu_shares(limits.cpu_shares.unwrap_or(DEFAULT_SHARES))?;
+
         let period_us = limits.cpu_period_us.unwrap_or(DEFAULT_PERIOD_US);
         self.set_cpu_quota(CpuQuota { quota_us: limits.cpu_quota_us, period_us })?;
         self.set_memory_max(limits.memory_bytes)?;
+
         // The reservation is a soft limit on v1 but a protection on v2, so the unset values differ.
         let unreserved = if memory.version == CgroupVersion::V1 { NO_LIMIT } else { 0 };
         let reservation = limits.memory_reservation_bytes.map_or(unreserved, signed);
         memory.memory().set_soft_limit(reservation).map_err(memory.error_mapper())?;
+
         let pids = self.require_hierarchy(Controller::Pids)?;
         let most = MaxValue::Value(signed(limits.pids.unwrap_or(DEFAULT_PIDS_LIMIT)));
         pids.pids().set_pid_max(most).map_err(pids.error_mapper())
@@ -221,6 +230,7 @@ impl Cgroup {
             CgroupVersion::V1 => shares,
             CgroupVersion::V2 => weight_of_shares(shares),
         };
+
         match hierarchy.cpu().set_shares(value) {
             // The kernel refuses a weight while the cgroup is in `CpuClass::Idle`, which a
             // migration of another task may cause at any time. Leaving that class sets the weight.
@@ -270,6 +280,7 @@ impl Cgroup {
         if !hierarchy.dir.join(swap_file).exists() {
             return memory.set_limit(bytes).map_err(hierarchy.error_mapper());
         }
+
         // Memory plus swap must never be below the memory limit, so lift it first.
         memory
             .set_memswap_limit(NO_LIMIT)
@@ -320,6 +331,7 @@ mod tests {
         for (file, text) in files.iter() {
             fs::write(dir.join(file), text).expect("write");
         }
+
         let controllers = vec![Controller::Cpu, Controller::Memory, Controller::Pids];
         let dir = dir.to_owned();
         Cgroup {
@@ -345,19 +357,24 @@ mod tests {
             memory_reservation_bytes: Some(32 << 20),
             pids: Some(10),
         };
+
         let check = |version, before: &[(&str, &str)], expected: &[(&str, &str)]| {
             let dir = tempfile::tempdir().expect("a directory");
             let cgroup = cgroup(dir.path(), version, before);
             cgroup.apply_limits(&limits).expect("limits");
+
             let expected =
                 expected.iter().map(|(file, text)| ((*file).to_owned(), (*text).to_owned()));
             assert_eq!(files(dir.path()), expected.collect());
+
             let quota = CpuQuota { quota_us: Some(50_000), period_us: 100_000 };
             assert_eq!(cgroup.cpu_quota().expect("quota"), quota);
             let free = CpuQuota { quota_us: None, ..quota };
             cgroup.set_cpu_quota(free).expect("remove the quota");
+
             assert_eq!(cgroup.cpu_quota().expect("quota"), free);
         };
+
         check(
             CgroupVersion::V1,
             &[("memory.memsw.limit_in_bytes", "5")],
@@ -371,6 +388,7 @@ mod tests {
                 ("pids.max", "10"),
             ],
         );
+
         check(
             CgroupVersion::V2,
             &[("cpu.max", "max 100000\n"), ("memory.swap.max", "max\n")],
@@ -391,18 +409,22 @@ mod tests {
             let dir = tempfile::tempdir().expect("a directory");
             let cgroup = cgroup(dir.path(), version, before);
             cgroup.replace_limits(&CgroupLimits::default()).expect("no limits");
+
             let written = files(dir.path());
             for (file, text) in expected {
                 assert_eq!(written.get(*file).map(String::as_str), Some(*text), "{file}");
             }
+
             let tight = CgroupLimits { memory_bytes: Some(1 << 20), ..CgroupLimits::default() };
             let error = cgroup.replace_limits(&tight).expect_err("usage exceeds the limit");
             assert_eq!(
                 error.to_string(),
                 "the container uses 2 MiB of memory, more than the new limit of 1 MiB"
             );
+
             assert_eq!(files(dir.path()), written, "a rejected update must not change any file");
         };
+
         check(
             CgroupVersion::V1,
             &[
@@ -418,6 +440,7 @@ mod tests {
                 ("pids.max", "4096"),
             ],
         );
+
         check(
             CgroupVersion::V2,
             &[

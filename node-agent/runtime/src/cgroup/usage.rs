@@ -75,11 +75,13 @@ impl Cgroup {
         if let Some(hierarchy) = self.hierarchy(Controller::Cpu) {
             usage.read_cpu_stat(hierarchy)?;
         }
+
         if let Some(hierarchy) =
             self.hierarchy(Controller::Cpuacct).filter(|one| one.version == CgroupVersion::V1)
         {
             usage.read_cpuacct(&hierarchy.dir)?;
         }
+
         if let Some(hierarchy) = self.hierarchy(Controller::Memory) {
             usage.read_memory(hierarchy)?;
         }
@@ -89,6 +91,7 @@ impl Cgroup {
         if let Some(hierarchy) = self.hierarchy(Controller::Io) {
             usage.io = io(hierarchy)?;
         }
+
         Ok(usage)
     }
 
@@ -109,9 +112,11 @@ impl Cgroup {
         /// The kernel charges memory in batches, so an allocation can fail before the limit is used
         /// up.
         const SLACK_BYTES: u64 = 2 << 20;
+
         let Some(Hierarchy { version, dir, .. }) = self.hierarchy(Controller::Memory) else {
             return Ok(false);
         };
+
         Ok(match version {
             // v1 does not record whose limit caused a kill. Its peak usage includes page cache.
             CgroupVersion::V1 => {
@@ -130,6 +135,7 @@ impl Cgroup {
         else {
             return Ok(None);
         };
+
         // The line for "some" comes first.
         let waited_us =
             |file| read_existing(&tree.dir.join(file)).map(|text| fields(&text, "total").next());
@@ -145,6 +151,7 @@ impl CgroupUsage {
         let stat = read_existing(&hierarchy.dir.join("cpu.stat"))?;
         let of = |key| value(&stat, key);
         [self.periods, self.throttled_periods] = ["nr_periods", "nr_throttled"].map(of);
+
         match hierarchy.version {
             CgroupVersion::V1 => self.throttled_us = of("throttled_time") / 1000,
             CgroupVersion::V2 => {
@@ -152,6 +159,7 @@ impl CgroupUsage {
                     ["usage_usec", "user_usec", "system_usec", "throttled_usec"].map(of);
             }
         }
+
         Ok(())
     }
 
@@ -174,12 +182,14 @@ impl CgroupUsage {
             }
         };
         self.memory_bytes = number(&hierarchy.dir, file)?;
+
         let stat = read_existing(&hierarchy.dir.join("memory.stat"))?;
         let [inactive, active, anonymous, cache] = keys.map(|key| value(&stat, key));
         self.working_set_bytes = self.memory_bytes.saturating_sub(inactive);
         self.unreclaimable_bytes = self.working_set_bytes.saturating_sub(active);
         self.anonymous_bytes = anonymous;
         self.cache_bytes = cache;
+
         Ok(())
     }
 }
@@ -245,6 +255,7 @@ mod tests {
             dir: place,
         };
         assert_eq!(io(&hierarchy).expect("read"), None);
+
         // The kernel prints a device without statistics on the same line as the next device.
         let text = "7:1 8:0 rbytes=4096 wbytes=512 rios=1 wios=1 dbytes=0 dios=0\n259:70000 rbytes=1 wbytes=0 rios=1\n";
         fs::write(dir.path().join("io.stat"), text).expect("write");

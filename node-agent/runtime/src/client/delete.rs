@@ -59,6 +59,7 @@ impl Runtime {
         if let Ok(state) = self.container(instance).request(&ShimRequest::Destroy) {
             return ProcessHandle::open(state.shim);
         }
+
         // The shim has exited or is unresponsive. If it persisted no state, it has not created
         // anything yet.
         let recorded = self.last_state(instance).ok().flatten().map(|state| state.shim);
@@ -67,6 +68,7 @@ impl Runtime {
             shim.kill()?;
             reap(shim)?;
         }
+
         Ok(shim)
     }
 }

@@ -46,6 +46,7 @@ pub(crate) fn run() -> ExitCode {
         Ok(command) => supervise(&command, &control),
         Err(refusal) => Some(HelperEvent::Failed { refusal }),
     };
+
     // Ignore send errors: the caller may have disconnected.
     let _sent = event.map(|event| control.send(&event));
     ExitCode::SUCCESS
@@ -86,6 +87,7 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
     let _set_or_not_allowed =
         std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
     bundle.load_secret_env().context("read the secret environment variables")?;
+
     let init = ProcessHandle::open(job.init).context("open the container's init process")?;
     let init = init.ok_or_else(not_running)?;
     let frozen = || Refusal::phase("exec", "the container is frozen");
@@ -93,6 +95,7 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
         // A process cloned into a frozen cgroup would never start.
         return Err(frozen());
     }
+
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
     let _exec_lock =
         freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| frozen())?;
@@ -101,12 +104,14 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
         .subgroup_of(init.pid())
         .and_then(|cgroup| cgroup.open_joiner())
         .map_err(refused)?;
+
     // Affects only children forked from now on. The child joins the other namespaces itself.
     setns(init.as_fd(), CloneFlags::CLONE_NEWPID).context("enter the container's PID namespace")?;
     let (command, master) =
         Launcher { bundle, init, request: &job.request, pipes }.spawn(joiner, control)?;
     let master: Vec<BorrowedFd<'_>> = master.iter().map(AsFd::as_fd).collect();
     control.send_with(&HelperEvent::Started, &master).context("notify the caller")?;
+
     Ok(command)
 }
 
@@ -150,6 +155,7 @@ impl Launcher<'_> {
             [channel.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd)).collect();
         close_all_but(&needed).context("close inherited file descriptors")?;
         self.connect_stdio(channel).context("set up stdio")?;
+
         let process = process_of(&self.bundle, self.request).ok_or_else(not_running)?;
         let user = self.request.user.as_deref().or(self.bundle.user.as_deref());
         Ok(ResolvedCommand::resolve(&process, user, self.bundle.seccomp())?)
@@ -159,12 +165,14 @@ impl Launcher<'_> {
         set_pdeathsig(Signal::SIGKILL)?;
         default_signal_actions();
         SigSet::empty().thread_set_mask()?;
+
         let all = CloneFlags::CLONE_NEWNS
             | CloneFlags::CLONE_NEWUTS
             | CloneFlags::CLONE_NEWIPC
             | CloneFlags::CLONE_NEWNET
             | CloneFlags::CLONE_NEWCGROUP
             | CloneFlags::from_bits_retain(libc::CLONE_NEWTIME);
+
         let user = if self.bundle.idmap.is_some() {
             CloneFlags::CLONE_NEWUSER
         } else {
@@ -172,6 +180,7 @@ impl Launcher<'_> {
         };
         setns(self.init.as_fd(), all | user)?;
         become_root()?;
+
         // Changing credentials clears the parent-death signal.
         set_pdeathsig(Signal::SIGKILL)?;
         setsid()?;
@@ -200,6 +209,7 @@ fn wait_for_exec(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>
         if is_caller_gone {
             return Err(OsError::new("start the command", io::ErrorKind::ConnectionAborted).into());
         }
+
         match channel.receive_with::<ChildMessage>().context("read the command's startup status")? {
             (Some(ChildMessage::Terminal), fds) => master = fds.into_iter().next(),
             (Some(ChildMessage::Failed { refusal }), _) => return Err(refusal),
@@ -231,6 +241,7 @@ fn supervise(command: &RunningCommand, control: &Channel) -> Option<HelperEvent>
             let (code, signal) = exit_of(&status);
             return Some(HelperEvent::Exited { exit: ExecExit { code, signal } });
         }
+
         match control.receive::<HelperRequest>() {
             Ok(Some(HelperRequest::Signal { signal })) => {
                 // Ignore errors: the command may have just exited, or the signal number may be

@@ -37,26 +37,31 @@ pub(super) fn assemble(
     // Mount over the current root, because the container's root user may not have access to any
     // other host directory.
     attach(root, "/", CWD).context("attach the root filesystem")?;
+
     let mut mounts = rootfs.submounts.mounts.iter();
     for step in rootfs.submounts.steps.iter() {
         apply_mount_step(root, step, &mut mounts)?;
     }
+
     if program == InitProgram::Command {
         for file in bundle.files.iter() {
             write_seed(root, file)?;
         }
         ensure_working_directory(root, bundle);
     }
+
     pivot_into(root).context("pivot into the root filesystem")?;
     let linux = bundle.spec.linux().as_ref();
     for path in linux.and_then(|linux| linux.readonly_paths().as_deref()).unwrap_or_default() {
         make_read_only(root, Path::new(path))?;
     }
+
     let masked = linux.and_then(|linux| linux.masked_paths().as_deref()).unwrap_or_default();
     let masked = mask_all(root, masked, rootfs.empty.as_fd())?;
     if bundle.spec.root().as_ref().and_then(oci_spec::runtime::Root::readonly) == Some(true) {
         set_read_only(root, MountDepth::One).context("make the root filesystem read-only")?;
     }
+
     Ok(masked)
 }
 
@@ -71,6 +76,7 @@ fn apply_mount_step<'a>(
     let missing =
         || OsError::new(format!("find the mount for {}", path.display()), io::ErrorKind::NotFound);
     let made;
+
     let (mount, links) = match &step.action {
         MountAction::Attach(MountBacking::Tmpfs | MountBacking::Bind) => {
             (mounts.next().ok_or_else(missing)?, SymlinkPolicy::Followed)
@@ -85,6 +91,7 @@ fn apply_mount_step<'a>(
     };
     let target = open_or_create(root, path, links, kind_of(mount).path_context("inspect", path)?);
     let target = target.map_err(|cause| mount_point_error("create mount point", path, cause))?;
+
     // A symlink in a volume has not been validated earlier, so check the resolved path. The host's
     // /proc is still mounted.
     let real = std::fs::read_link(format!("/proc/self/fd/{}", target.as_raw_fd()))
@@ -92,6 +99,7 @@ fn apply_mount_step<'a>(
     if real != path && is_reserved(&real) {
         return Err(symlink_in_mount_point(path));
     }
+
     Ok(attach(mount.as_fd(), "", target.as_fd()).path_context("mount", path)?)
 }
 
@@ -147,6 +155,7 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), Refusal> {
         // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
         let is_own = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC]
             .contains(&rustix::fs::fstatfs(&target)?.f_type);
+
         if !is_own
             || FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode) != FileType::RegularFile
         {
@@ -156,6 +165,7 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), Refusal> {
                 Ok(())
             };
         }
+
         // Reopen through the descriptor that was resolved inside the root. The host's /proc is
         // still mounted.
         let path = format!("/proc/self/fd/{}", target.as_raw_fd());
@@ -168,6 +178,7 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), Refusal> {
         };
         open.set_permissions(Permissions::from_mode(mode))
     };
+
     Ok(write().path_context("write", &file.path)?)
 }
 
@@ -220,17 +231,21 @@ fn mask_all(
             MountPointKind::File => MountBacking::NullFile,
             MountPointKind::Directory => MountBacking::EmptyDir,
         };
+
         let cover = match (backing, &first_empty) {
             (MountBacking::EmptyDir, None) => attach(empty, "", target.as_fd()),
             (MountBacking::EmptyDir, Some(first)) => attach_copy(first, target.as_fd()),
             _file => attach_copy(Path::new("/dev/null"), target.as_fd()),
         };
         cover.path_context("mask", path)?;
+
         if backing == MountBacking::EmptyDir && first_empty.is_none() {
             first_empty = Some(path.to_owned());
         }
+
         masked.push(ExternalMount { path: path.to_owned(), backing, staged: None });
     }
+
     Ok(masked)
 }
 

@@ -52,11 +52,13 @@ pub(super) fn open_or_create(
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
         opened => return opened,
     }
+
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::NotFound.into());
     };
     let parent = open_or_create(root, parent, links, MountPointKind::Directory)?;
     create(parent.as_fd(), name, kind)?;
+
     open(root, path, links)
 }
 
@@ -102,6 +104,7 @@ mod tests {
             MountPointKind::Directory,
         )
         .expect("made");
+
         open_or_create(fd.as_fd(), Path::new("/a/f"), SymlinkPolicy::Refused, MountPointKind::File)
             .expect("made");
         assert!(dir.path().join("a/b/c").is_dir() && dir.path().join("a/f").is_file());
@@ -113,6 +116,7 @@ mod tests {
         fs::create_dir(dir.path().join("etc")).expect("mkdir");
         symlink("/etc", dir.path().join("absolute")).expect("link");
         symlink("../../../../etc", dir.path().join("upwards")).expect("link");
+
         for path in ["/absolute/made", "/upwards/made-too"] {
             open_or_create(
                 fd.as_fd(),
@@ -121,6 +125,7 @@ mod tests {
                 MountPointKind::Directory,
             )
             .expect("inside");
+
             let refused = open_or_create(
                 fd.as_fd(),
                 Path::new(path),
@@ -129,6 +134,7 @@ mod tests {
             );
             assert_eq!(refused.expect_err("refused").raw_os_error(), Some(libc::ELOOP));
         }
+
         assert!(dir.path().join("etc/made").is_dir() && dir.path().join("etc/made-too").is_dir());
     }
 

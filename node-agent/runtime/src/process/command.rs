@@ -52,6 +52,7 @@ pub(super) fn find(
             None => {}
         }
     }
+
     let error =
         if seen_unexecutable { CommandError::NotExecutable } else { CommandError::NotFound };
     Err(error(name.clone()))
@@ -64,6 +65,7 @@ pub fn command_candidates(name: &str, env: &[String], directory: &Path) -> Vec<P
     if name.contains('/') {
         return vec![directory.join(name)];
     }
+
     let path = env.iter().rev().find_map(|var| var.strip_prefix("PATH=")).unwrap_or(DEFAULT_PATH);
     path.split(':')
         .filter(|dir| !dir.is_empty())

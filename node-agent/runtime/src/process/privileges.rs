@@ -28,6 +28,7 @@ pub fn missing_file_capabilities(program: &File, process: &Process) -> Vec<Strin
     let mut names: Vec<_> =
         missing.map(|capability| capability.to_string().replace("CAP_", "")).collect();
     names.sort();
+
     names
 }
 

@@ -77,12 +77,14 @@ fn resolve(text: &str, passwd: &str, group: &str) -> Result<Identity, UserError>
     let user = if user.is_empty() { "0" } else { user };
     let entry =
         Passwd::find_name(passwd, user).or_else(|| Passwd::find_uid(passwd, user.parse().ok()?));
+
     let entry = match (entry, user.parse()) {
         (Some(entry), _) => entry,
         // A numeric UID needs no passwd entry. Its GID then defaults to 0, as in other runtimes.
         (None, Ok(uid)) => Passwd { name: user.to_owned(), uid, gid: 0, home: "/".to_owned() },
         (None, Err(_)) => return Err(UserError::NoUser(user.to_owned())),
     };
+
     // An explicit group disables the user's supplementary groups.
     let (gid, others) = match group_part {
         Some(name) => (group_id(group, name)?, Vec::new()),

@@ -66,11 +66,13 @@ impl SeccompFilter {
                 rules.entry(call.id().cast_unsigned()).or_default().push((action, conditions));
             }
         }
+
         // The first syscall number of each range, with the code that decides its calls.
         let mut ranges = BTreeMap::from([(0, vec![default])]);
         for (number, rules) in rules {
             ranges.extend([(number, decide(rules, default)?), (number + 1, vec![default])]);
         }
+
         let mut ranges: Vec<_> = ranges.into_iter().collect();
         ranges.dedup_by(|next, before| next.1 == before.1);
         let kill = verdict(libc::SECCOMP_RET_KILL_PROCESS);
@@ -118,6 +120,7 @@ fn search(ranges: &[(u32, Code)]) -> Code {
     if let [(_, code)] = ranges {
         return code.clone();
     }
+
     let (below, above) = ranges.split_at(ranges.len() / 2);
     let first_above = above[0].0;
     let below = search(below);
@@ -129,6 +132,7 @@ fn search(ranges: &[(u32, Code)]) -> Code {
             Instruction(BPF_JMP | BPF_JA, 0, 0, u32::try_from(below.len()).unwrap_or(u32::MAX)),
         ],
     };
+
     [branch, below, search(above)].concat()
 }
 
@@ -146,6 +150,7 @@ fn decide(
             return Ok(code);
         }
     }
+
     code.push(default);
     Ok(code)
 }
@@ -157,6 +162,7 @@ fn only_if(then: Code, arg: &LinuxSeccompArg) -> Result<Code, SeccompError> {
     use LinuxSeccompOperator::{
         ScmpCmpEq, ScmpCmpGe, ScmpCmpGt, ScmpCmpLe, ScmpCmpLt, ScmpCmpMaskedEq, ScmpCmpNe,
     };
+
     let word = |value: u64| u32::try_from(value).map_err(|_| SeccompError::Condition);
     let index = u32::try_from(arg.index())
         .ok()
@@ -165,6 +171,7 @@ fn only_if(then: Code, arg: &LinuxSeccompArg) -> Result<Code, SeccompError> {
     let skip = u8::try_from(then.len()).map_err(|_| SeccompError::Condition)?;
     let value = word(arg.value())?;
     let holds = |comparison, value| Instruction(BPF_JMP | comparison, 0, skip, value);
+
     let fails = |comparison| Instruction(BPF_JMP | comparison, skip, 0, value);
     let test = match arg.op() {
         ScmpCmpEq => vec![holds(BPF_JEQ, value)],
@@ -180,6 +187,7 @@ fn only_if(then: Code, arg: &LinuxSeccompArg) -> Result<Code, SeccompError> {
             ]
         }
     };
+
     Ok([vec![load(ARGUMENTS + 8 * index)], test, then].concat())
 }
 
@@ -225,6 +233,7 @@ mod tests {
             let Instruction(code, yes, no, k) = filter.0[at];
             let branch = |holds| usize::from(if holds { yes } else { no });
             at += 1;
+
             match code {
                 BPF_RET => return k,
                 _ if code == BPF_LD | BPF_ABS => loaded = data[k as usize / 4],
@@ -252,6 +261,7 @@ mod tests {
                 Some(argument & arg.value()) == arg.value_two()
             }
         };
+
         let named = spec
             .syscalls()
             .iter()
@@ -273,10 +283,12 @@ mod tests {
             ("stat", "SCMP_CMP_GE"),
         ]
         .map(compare);
+
         let all = json!({ "names": ["read", "reboot"], "action": "SCMP_ACT_LOG" });
         let other = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [all, lt, le, gt, ge] });
         let arguments =
             (0..70).chain((10..32).map(|bit| 1 << bit)).chain([1026, 0x2_0008, u32::MAX]);
+
         // With bit 30, a number is an x32 syscall.
         let numbers = (0..600).chain([1 << 30, 1 << 30 | 272, u32::MAX]);
         for spec in [default_seccomp(), serde_json::from_value(other).expect("a profile")] {
@@ -291,6 +303,7 @@ mod tests {
                     "syscall {number}({argument})"
                 );
             }
+
             assert_eq!(run(&filter, 0x4000_0003, 0, 0), libc::SECCOMP_RET_KILL_PROCESS);
             assert!(filter.0.len() < 400, "{} instructions", filter.0.len());
         }
@@ -300,6 +313,7 @@ mod tests {
     fn default_profile_returns_expected_errnos() {
         const NO_SUCH_CALL: i64 = 4000;
         const UPPER_HALF: u64 = 1 << 32;
+
         let unix = 1;
         let alg = 38;
         let vsock = 40;
@@ -310,6 +324,7 @@ mod tests {
                 .expect("compile")
                 .install()
                 .expect("install");
+
             let number =
                 |call, first| try_call(call, first).err().and_then(|error| error.raw_os_error());
             let families = [unix, alg, vsock, UPPER_HALF | alg, UPPER_HALF | vsock];
@@ -325,11 +340,13 @@ mod tests {
             )
         });
         let (sockets, pairs, personalities, others) = answers.join().expect("answers");
+
         let forbidden = Some(libc::EPERM);
         let unknown = Some(libc::ENOSYS);
         assert_eq!(sockets, [None, forbidden, forbidden, forbidden, forbidden]);
         assert_eq!(pairs, [Some(libc::EFAULT), forbidden, forbidden, forbidden, forbidden]);
         assert_eq!(personalities, [None, forbidden]);
+
         assert_eq!(others, [forbidden, unknown, unknown, unknown]);
     }
 

@@ -136,10 +136,12 @@ pub fn default_seccomp() -> LinuxSeccomp {
     syscalls.extend(only_values("socketpair", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("personality", &PERSONALITIES));
     syscalls.extend(without_flags("clone", &NAMESPACE_FLAGS));
+
     let mut profile = LinuxSeccomp::default();
     profile.set_default_action(LinuxSeccompAction::ScmpActErrno);
     profile.set_default_errno_ret(Some(libc::ENOSYS.unsigned_abs()));
     profile.set_syscalls(Some(syscalls));
+
     profile
 }
 
@@ -185,12 +187,14 @@ fn unknown_options() -> Vec<LinuxSyscall> {
         arg(1, ScmpCmpEq, libc::SOL_SOCKET.unsigned_abs(), None),
         arg(2, ScmpCmpGt, LAST_SOCKET_OPTION, None),
     ];
+
     let mut rules = vec![
         fail(libc::EINVAL, vec!["prctl".into()], none_of(0, &PRCTL_OPTIONS)),
         fail(libc::EINVAL, vec!["prctl".into()], huge_page_mode),
         fail(libc::EINVAL, vec!["fcntl".into()], none_of(1, &FCNTL_COMMANDS)),
         fail(libc::ENOPROTOOPT, vec!["setsockopt".into()], new_socket_option),
     ];
+
     for option in BLOCKED_ARCH_OPTIONS {
         rules.push(fail(
             libc::EINVAL,
@@ -198,6 +202,7 @@ fn unknown_options() -> Vec<LinuxSyscall> {
             vec![arg(0, ScmpCmpEq, option, None)],
         ));
     }
+
     rules
 }
 

@@ -113,6 +113,7 @@ mod tests {
         for _ in 0..BACKLOG_BYTES / 1024 {
             listeners.broadcast(AttachPacket::Stdout(&[0; 4096]));
         }
+
         listeners.broadcast_exit(7);
         let mut packet = vec![0; AttachPacket::BYTES_MAX];
         let mut others = Vec::new();
@@ -122,6 +123,7 @@ mod tests {
                 other => others.push(format!("{other:?}")),
             }
         }
+
         assert_eq!(others, ["Gap", "Exited(7)"]);
     }
 }

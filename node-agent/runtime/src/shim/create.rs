@@ -117,6 +117,7 @@ fn set_up_init(
     let rootfs =
         rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd), is_wanted).map_err(refused)?;
     let mut externals = externals(&rootfs.submounts.steps);
+
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];
     fds.extend(rootfs.submounts.mounts.iter().map(AsFd::as_fd));
     let sent = channel.send_with(&InitCommand::Assemble { steps: rootfs.submounts.steps }, &fds);

@@ -49,6 +49,7 @@ impl StdinPipe {
         let (copy, into_copy) = pipe_with(PipeFlags::CLOEXEC)?;
         let capacity = fcntl_getpipe_size(&self.reader)?;
         fcntl_setpipe_size(&into_copy, capacity)?;
+
         match tee(&self.reader, into_copy, capacity, SpliceFlags::NONBLOCK) {
             Ok(_) => io::copy(&mut File::from(copy), &mut File::create(&self.unread)?).map(drop),
             Err(Errno::AGAIN) => Ok(()),

@@ -74,6 +74,7 @@ impl Journal {
         if is_partial {
             encode(&mut record, "CONTAINER_PARTIAL_MESSAGE", b"true");
         }
+
         let sent = self.socket.send_to(&record, SOCKET);
         sent.inspect_err(|_| self.retry_at = Instant::now() + RETRY_DELAY).is_ok()
     }

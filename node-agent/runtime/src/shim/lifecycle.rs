@@ -28,11 +28,13 @@ impl Shim {
         let Some(init) = self.init.take() else { return };
         self.gate = None;
         let status = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED).ok().flatten();
+
         if self.state.phase == ContainerPhase::Prepared {
             // A pre-restore has failed, and CRIU may still succeed.
             self.state.init = None;
             return;
         }
+
         // In a shared PID namespace, init's exit does not kill the container's other processes.
         if self.bundle.role.shares() == Some(SharedNamespaces::Processes) {
             log_failure(
@@ -40,6 +42,7 @@ impl Shim {
                 self.bundle.cgroup.kill_all(),
             );
         }
+
         let reason = self.paging.take_error();
         self.finish(status.as_ref().map_or((255, None), exit_of), reason);
     }
@@ -60,6 +63,7 @@ impl Shim {
             log_failure("failed to write the container's log", output.drain());
             output.listeners.broadcast_exit(code);
         }
+
         let oom = self.bundle.cgroup.oom_kills().is_ok_and(|kills| kills > 0);
         let node_oom =
             oom && self.bundle.cgroup.has_reached_memory_limit().is_ok_and(|reached| !reached);
@@ -68,6 +72,7 @@ impl Shim {
         self.state.held = None;
         self.state.loading_pages = false;
         self.state.exit = Some(exit.clone());
+
         // The exit is now visible to readers, but not durable until [`EXIT_SYNC_DELAY`] has passed.
         self.persist_state();
         self.broadcast(&ShimEvent::Exited { exit });
@@ -114,6 +119,7 @@ impl Shim {
             ContainerPhase::Restoring => Ok(()),
             ContainerPhase::Created | ContainerPhase::Running => self.bundle.cgroup.freeze(),
         };
+
         // Mark as fenced even after a timeout: the freeze completes once the disk responds, and the
         // next lease must undo it.
         if !self.state.fenced {
@@ -122,6 +128,7 @@ impl Shim {
             self.persist_state();
             self.broadcast(&ShimEvent::Fenced);
         }
+
         frozen
     }
 
@@ -131,13 +138,16 @@ impl Shim {
         if !self.state.fenced {
             return Ok(());
         }
+
         self.set_link(true);
         if !self.state.paused && self.state.phase != ContainerPhase::Restoring {
             self.bundle.cgroup.thaw()?;
         }
+
         self.state.fenced = false;
         self.persist_state();
         self.broadcast(&ShimEvent::Unfenced);
+
         Ok(())
     }
 

@@ -33,6 +33,7 @@ pub fn log_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
         entries => entries?,
     };
     let mut files = BTreeMap::new();
+
     for entry in entries {
         let path = entry?.path();
         let name = path
@@ -43,6 +44,7 @@ pub fn log_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
             files.insert(begins, path);
         }
     }
+
     Ok(files)
 }
 
@@ -85,6 +87,7 @@ impl LogWriter {
         for path in files.values() {
             fs::set_permissions(path, Permissions::from_mode(0o600))?;
         }
+
         let start_offset = files.into_keys().next_back().unwrap_or(0);
         let file = open_file(dir, start_offset)?;
         let written = file.metadata()?.len();
@@ -122,6 +125,7 @@ impl LogWriter {
         for journal in self.journal.iter_mut() {
             journal.push(stream, text, is_partial);
         }
+
         let b = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
         let m = str::from_utf8(text).unwrap_or_default();
         let before = self.pending.len();
@@ -131,6 +135,7 @@ impl LogWriter {
             &LogRecord { t: &time, s: stream, m, b, p: is_partial },
         )?;
         self.pending.push(b'\n');
+
         // A file may grow to twice its limit to complete a line, so that deleting the oldest file
         // does not leave half a line.
         let most = self.limits.file_bytes.saturating_mul(if self.within_line { 2 } else { 1 });
@@ -141,6 +146,7 @@ impl LogWriter {
             self.rotate()?;
             self.pending = line;
         }
+
         Ok(())
     }
 
@@ -158,6 +164,7 @@ impl LogWriter {
             self.file.set_len(self.written)?;
             return Err(cause);
         }
+
         self.written += pending.len() as u64;
         Ok(())
     }
@@ -214,6 +221,7 @@ mod tests {
         add(&mut log, 0..20);
         let files = read(dir.path());
         assert_eq!(files.len(), 3);
+
         for pair in files.windows(2) {
             assert_eq!(
                 pair[0].0 + pair[0].1.len() as u64,
@@ -221,10 +229,12 @@ mod tests {
                 "file offsets must be contiguous"
             );
         }
+
         for (begins, text) in &files {
             assert!(text.len() <= 200, "{begins} is too large");
             assert!(text.lines().all(|line| line.ends_with('}')), "{begins} has a torn line");
         }
+
         assert!(files[2].1.ends_with("\"s\":\"stdout\",\"m\":\"line 19\"}\n"), "{files:?}");
     }
 
@@ -235,11 +245,13 @@ mod tests {
         fs::create_dir(&logs).expect("a directory");
         fs::write(logs.join(format!("{:020}.log", 0)), "it has come from another node\n")
             .expect("write");
+
         let mut log = LogWriter::open(&logs, LogLimits { file_bytes: 10, files: 9 }).expect("open");
         add(&mut log, 0..3);
         let mode =
             |path: &Path| fs::metadata(path).expect("it is there").permissions().mode() & 0o777;
         assert_eq!(mode(&logs), 0o700);
+
         let modes: Vec<u32> =
             log_files(&logs).expect("list").values().map(|path| mode(path)).collect();
         assert_eq!(modes, [0o600; 4]);
@@ -259,13 +271,16 @@ mod tests {
         let limits = LogLimits { file_bytes: 200, files: 9 };
         let (there, mut log) = open_temp_log(limits);
         add(&mut log, 0..5);
+
         let (here, mut waiting) = open_temp_log(limits);
         for path in log_files(there.path()).expect("list").values() {
             fs::copy(path, here.path().join(path.file_name().expect("a name"))).expect("copy");
         }
+
         waiting.reopen().expect("open again");
         add(&mut log, 5..6);
         add(&mut waiting, 5..6);
+
         let shape = |dir: &Path| -> Vec<_> {
             read(dir).into_iter().map(|(begins, text)| (begins, text.len())).collect()
         };
@@ -278,11 +293,13 @@ mod tests {
         for piece in 1..=30 {
             log.push("stdout", b"piece", piece % 3 != 0).expect("push");
         }
+
         log.flush().expect("flush");
         assert!(read(dir.path()).iter().all(|(_, text)| text.lines().count() % 3 == 0));
         for _ in 0..100 {
             log.push("stdout", b"piece", true).expect("push");
         }
+
         log.flush().expect("flush");
         assert!(read(dir.path()).iter().all(|(_, text)| text.len() <= 600));
     }

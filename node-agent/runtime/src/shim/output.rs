@@ -72,10 +72,12 @@ impl ContainerIo {
             open: true,
         };
         let streams = vec![stream("stdout", stdout_pipe), stream("stderr", stderr_pipe)];
+
         let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for (index, stream) in streams.iter().enumerate() {
             epoll::add(&epoll_fd, &stream.pipe, key(index), EPOLL_FLAGS)?;
         }
+
         let buffer = vec![0; LINE_BYTES_MAX];
         let output = Self {
             streams,
@@ -86,6 +88,7 @@ impl ContainerIo {
             terminal: None,
             listeners: AttachedClients::default(),
         };
+
         Ok((output, ContainerEnds { stdin: None, stdout, stderr }))
     }
 
@@ -104,6 +107,7 @@ impl ContainerIo {
         if self.streams[0].open {
             epoll::delete(&self.epoll_fd, &self.streams[0].pipe)?;
         }
+
         self.streams[0].pipe = master.try_clone()?.into();
         self.streams[0].open = true;
         Ok(epoll::add(&self.epoll_fd, &self.streams[0].pipe, key(0), EPOLL_FLAGS)?)
@@ -154,6 +158,7 @@ impl ContainerIo {
             }
             stream.partial.clear();
         }
+
         self.input.as_mut().map_or(Ok(()), StdinPipe::save_unread)
     }
 
@@ -250,16 +255,19 @@ impl Stream {
                 None => (piece, false),
             };
             self.partial.extend_from_slice(text);
+
             while self.partial.len() > LINE_BYTES_MAX {
                 let rest = self.partial.split_off(split_point(&self.partial));
                 let full = std::mem::replace(&mut self.partial, rest);
                 log.push(self.name, &full, true)?;
             }
+
             if ends {
                 log.push(self.name, &self.partial, false)?;
                 self.partial.clear();
             }
         }
+
         Ok(())
     }
 }
@@ -322,9 +330,11 @@ mod tests {
             stdout.write_all(piece).expect("write");
             output.serve().expect("serve");
         }
+
         drop(stdout);
         writeln!(File::from(ends.stderr), "{}ü", "x".repeat(LINE_BYTES_MAX - 1)).expect("write");
         output.drain().expect("drain");
+
         let lines = read(dir.path());
         let messages = messages(&lines);
         assert_eq!(messages[..4], ["one", "two", "", ""]);
@@ -341,6 +351,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut source, ends) = open_output(dir.path());
         let mut stdout = File::from(ends.stdout);
+
         // Include half a UTF-8 character, and more data than one read returns.
         let long = "x".repeat(LINE_BYTES_MAX / 2);
         stdout.write_all(format!("{long}\n{long}\n{long}\nbe").as_bytes()).expect("write");
@@ -354,6 +365,7 @@ mod tests {
             .write_all(&[&"ü".as_bytes()[1..], b"gun\n"].concat())
             .expect("write");
         target.drain().expect("drain");
+
         // The source container is killed once the task runs on the target.
         drop(stdout);
         source.drain().expect("drain");

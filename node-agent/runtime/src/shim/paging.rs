@@ -100,10 +100,12 @@ impl Shim {
         if let Some(connection) = self.paging.pending_connection.take() {
             self.paging.supply(connection);
         }
+
         self.state.loading_pages = true;
         while self.paging.pager.is_some() && (is_compared || !self.paging.ready) {
             self.poll_once().map_err(|error| refusal(&error))?;
         }
+
         self.paging.take_hook_error().map_or(Ok(()), Err)
     }
 

@@ -23,6 +23,7 @@ impl Shim {
             Ok((None, _)) => return,
             Err(cause) => return log_error("failed to read a request", &cause),
         };
+
         if request == ShimRequest::Subscribe {
             let state = ShimEvent::State { state: Box::new(self.state.clone()) };
             if peer.send(&state).is_ok() {
@@ -30,6 +31,7 @@ impl Shim {
             }
             return;
         }
+
         if request == ShimRequest::SupplyPages && self.paging.accepts_pages() {
             let reply = ShimReply::Done { state: Box::new(self.state.clone()) };
             if peer.send(&reply).is_ok() {
@@ -37,15 +39,18 @@ impl Shim {
             }
             return;
         }
+
         if request == ShimRequest::Attach && self.state.phase == ContainerPhase::Running {
             return self.attach(peer);
         }
+
         let destroys = request == ShimRequest::Destroy;
         let reply = match self.perform(request, fds) {
             Ok(()) if destroys => return self.shutdown_waiters.push(peer),
             Ok(()) => ShimReply::Done { state: Box::new(self.state.clone()) },
             Err(refusal) => ShimReply::Refused { refusal },
         };
+
         match peer.send(&reply) {
             // Nobody waits for the reply to a lease's renewal.
             Err(cause) if cause.kind() == io::ErrorKind::BrokenPipe => {
@@ -148,10 +153,12 @@ impl Shim {
         if self.bundle.has_input_pipe() {
             ends.stdin = Some(output.open_input(self.bundle.root_id())?);
         }
+
         let stdin = ends.stdin.as_ref().map(|pipe| pipe_inode(pipe.as_fd())).transpose()?;
         self.state.stdio =
             [stdin, Some(pipe_inode(ends.stdout.as_fd())?), Some(pipe_inode(ends.stderr.as_fd())?)];
         self.output = Some(output);
+
         Ok(ends)
     }
 
@@ -175,11 +182,13 @@ impl Shim {
         if self.state.fenced || self.state.paused {
             return Err(Refusal::phase("start", "the container is frozen"));
         }
+
         let Some(gate) = self.gate.take() else { return Err(no_process("start")) };
         gate.open().inspect_err(|refusal| self.start_failed(refusal))?;
         self.state.phase = ContainerPhase::Running;
         self.state.started_at_ms = Some(unix_ms());
         self.persist_state();
+
         Ok(())
     }
 
@@ -214,6 +223,7 @@ impl Shim {
                 _sent_or_gone => {}
             }
         }
+
         self.bundle.cgroup.kill_all().map_err(refused)
     }
 
@@ -225,6 +235,7 @@ impl Shim {
             }
             return Ok(());
         }
+
         self.lease.set_until(until_ms).map_err(refused)?;
         self.unfence().map_err(refused)
     }

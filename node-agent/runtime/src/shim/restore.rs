@@ -75,6 +75,7 @@ impl Shim {
         check_searchable(&self.run_dir)?;
         unshare_mounts().map_err(refused)?;
         prepare_cgroup(&self.bundle).map_err(refused)?;
+
         let userns = self.bundle.idmap.map(idmap_namespace).transpose().map_err(refused)?;
         let (steps, empty) = rootfs::prepare_early(&self.bundle, userns.as_ref().map(AsFd::as_fd))
             .map_err(refused)?;
@@ -82,9 +83,11 @@ impl Shim {
             self.bundle.spec.linux().as_ref().and_then(|linux| linux.masked_paths().clone());
         let mut externals = stage(&self.run_dir, steps, empty, &masked.unwrap_or_default())?;
         let ends = self.open_output().map_err(refused)?;
+
         let root = create_shared_root(&self.run_dir)?;
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
         externals.extend(stage_later(&root, MountBacking::Bind, volumes)?);
+
         let tmpfs =
             self.bundle.filesystems().into_iter().skip(1).map(|own| own.destination).collect();
         externals.extend(stage_later(&root, MountBacking::Tmpfs, tmpfs)?);
@@ -93,6 +96,7 @@ impl Shim {
         self.state.externals = externals;
         self.state.phase = ContainerPhase::Prepared;
         self.persist_state();
+
         Ok(())
     }
 
@@ -222,15 +226,18 @@ impl Shim {
                 format!("CRIU is not waiting at {hook:?} (current hook: {:?})", self.state.held);
             return Err(Refusal::phase("reply to the restore hook", reason));
         }
+
         if proceed && self.state.fenced {
             return Err(Refusal::phase("continue the restore", "the lease has expired"));
         }
+
         if proceed && self.state.locks_after.is_some() {
             return Err(Refusal::phase(
                 "continue the restore",
                 "the container lacks its file locks",
             ));
         }
+
         // A pager failure overrides the agent's approval.
         self.restore_verdict = Some(proceed && !self.paging.has_failed());
         Ok(())
@@ -250,6 +257,7 @@ impl Shim {
                 attach_later(&root, MountBacking::Bind, &volumes.mounts)
                     .map_err(|error| chain(&error))
             });
+
         let mut complete_at = Instant::now();
         let restored = mounted.and_then(|()| {
             criu.run(&mut |notification| {
@@ -257,6 +265,7 @@ impl Shim {
             })
             .map_err(|error| chain(&error))
         });
+
         self.restoring = None;
         self.unlock_shared_files();
         match restored {
@@ -310,9 +319,11 @@ impl Shim {
             }
             _ => return Ok(()),
         };
+
         if let Some(init) = notification.pid.and_then(ProcessId::of) {
             self.state.init = Some(init);
         }
+
         self.await_hook_reply(hook)?;
         if hook == RestoreHook::SetupNamespaces { self.lock_shared_files(images) } else { Ok(()) }
     }
@@ -326,6 +337,7 @@ impl Shim {
         self.state.held = Some(hook);
         self.persist_state();
         self.broadcast(&ShimEvent::Held { hook, pid });
+
         while self.restore_verdict.is_none() {
             if self.restoring.as_ref().is_some_and(has_exited) {
                 return Err(HookRefusal::because(
@@ -334,6 +346,7 @@ impl Shim {
             }
             self.poll_once().map_err(|error| HookRefusal::because(chain(&error)))?;
         }
+
         self.state.held = None;
         self.persist_state();
         match self.restore_verdict {
@@ -355,6 +368,7 @@ impl Shim {
                 "CRIU did not report a valid PID for the restored init".to_owned(),
             );
         };
+
         // If this fails, init has exited already, or it may outlive the shim. In that case the
         // agent finds no shim and kills the cgroup.
         log_failure(
@@ -364,6 +378,7 @@ impl Shim {
         if let Some(Err(cause)) = self.output.as_mut().map(ContainerIo::read_terminal) {
             log_error("failed to read the container's terminal", &cause);
         }
+
         self.state.init = ProcessId::of(pid).or(self.state.init);
         self.init = Some(pidfd);
         self.on_resumed(pid);
@@ -374,6 +389,7 @@ impl Shim {
         self.state.started_at_ms = Some(unix_ms());
         self.persist_state();
         self.broadcast(&ShimEvent::Restored { pid });
+
         // Return the memory used during the restore to the kernel.
         trim_heap();
         if self.state.fenced {
@@ -389,10 +405,12 @@ impl Shim {
             "failed to kill the remaining processes of a failed restore",
             self.bundle.cgroup.kill_all(),
         );
+
         if let Some(Ok(Some(init))) = self.state.init.map(ProcessHandle::open) {
             let reaped = init.kill().and_then(|()| init.wait(std::time::Duration::from_secs(10)));
             log_failure("failed to reap the restored init", reaped);
         }
+
         self.broadcast(&ShimEvent::RestoreFailed { message: message.clone() });
         self.finish((255, None), Some(message));
     }
@@ -414,6 +432,7 @@ fn start_criu(
     let mount = |external: &ExternalMount| {
         Some(MountSource { path: external.path.clone(), source: external.staged.clone()? })
     };
+
     let spec = RestoreSpec {
         images: params.images_dir.clone(),
         logs: params.log_dir.clone(),
@@ -467,6 +486,7 @@ fn stage(
         }
         externals.push(ExternalMount { path: step.destination, backing, staged: Some(staged) });
     }
+
     let empty_at = dir.join("empty");
     attach(&empty, &empty_at)?;
     for path in masked.iter().map(PathBuf::from) {
@@ -478,6 +498,7 @@ fn stage(
         };
         externals.push(ExternalMount { path, backing, staged });
     }
+
     Ok(externals)
 }
 
@@ -500,10 +521,12 @@ fn attach(mount: &OwnedFd, target: &Path) -> Result<(), OsError> {
         } else {
             fs::write(target, "")?;
         }
+
         move_mount(mount, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
         mount_change(target, MountPropagationFlags::PRIVATE)?;
         Ok(())
     };
+
     attach().path_context(STAGE, target)
 }
 

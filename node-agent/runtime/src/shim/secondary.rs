@@ -59,10 +59,12 @@ impl MainContainer {
             };
             exit_now(i32::from(writer.write_all(&result.to_ne_bytes()).is_err()))
         };
+
         drop(writer);
         waitid(WaitId::PidFd(intermediate.as_fd()), WaitIdOptions::EXITED)?;
         let mut result = [0; 4];
         reader.read_exact(&mut result)?;
+
         let result = i32::from_ne_bytes(result);
         let pid =
             Pid::from_raw(result.max(0)).ok_or_else(|| io::Error::from_raw_os_error(-result))?;
@@ -75,11 +77,13 @@ impl MainContainer {
         set_dumpable(false)?;
         let shared = self.shares.namespaces();
         setns(&self.init, CloneFlags::from_bits_retain(shared))?;
+
         let own = options.flags & !u64::from(shared.cast_unsigned());
         let forked = clone3(&CloneOptions {
             flags: own | u64::from(libc::CLONE_PARENT.cast_unsigned()),
             ..*options
         })?;
+
         // Orphans must be reparented within their container, because CRIU dumps a container as one
         // process tree.
         if matches!(forked, Forked::Child)
@@ -88,6 +92,7 @@ impl MainContainer {
         {
             exit_now(125);
         }
+
         Ok(forked)
     }
 }

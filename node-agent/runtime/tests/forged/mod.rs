@@ -89,15 +89,18 @@ fn add_memfd_with_taken_id(dir: &Path) {
             .bytes(3)
             .expect("bytes")
             .to_vec();
+
         let mut memfd = RawMessage::default();
         memfd.set_numbers(1, [18]);
         memfd.set_bytes(20, [named]);
+
         all.push(memfd);
     });
 }
 
 fn add_lock(dir: &Path) {
     use dray_migration::locks::{FileLock, HeldLock, LockAccess, LockKind};
+
     let mut manifest = dray_migration::manifest::DumpManifest::read(dir).expect("read");
     let lock = FileLock {
         kind: LockKind::Posix,
@@ -106,6 +109,7 @@ fn add_lock(dir: &Path) {
         last: Some(u64::MAX),
     };
     manifest.locks.push(HeldLock { process: 1, fd: 1, lock, needs_birth_time: false });
+
     manifest.write(dir).expect("write");
 }
 
@@ -180,6 +184,7 @@ fn refusal(node: &Node, from: &Bundle, checkpoint: &Checkpoint) -> String {
     let container = prepare(node, from, &to, checkpoint);
     let mut events = container.events().expect("events");
     container.restore().expect("restore");
+
     let message = loop {
         match events.next_within(TEST_TIMEOUT).expect("in time").expect("the shim is running") {
             ShimEvent::RestoreFailed { message } => break message,
@@ -187,11 +192,13 @@ fn refusal(node: &Node, from: &Bundle, checkpoint: &Checkpoint) -> String {
             other => panic!("{other:?} instead of a refusal"),
         }
     };
+
     assert!(
         !checkpoint.dir.path().join("restore.log").exists(),
         "CRIU must not have started: {message}"
     );
     node.runtime.delete(&to.instance).expect("delete");
+
     message
 }
 
@@ -218,6 +225,7 @@ fn rejects_forged_images_before_criu_runs() {
     let images = checkpoint.images();
     let real = checkpoint.dir.path().join("real");
     copy(images.clone(), real.clone());
+
     for (expected, forge) in FORGERIES {
         eprintln!("expecting: {expected}");
         forge(&images);
@@ -226,6 +234,7 @@ fn rejects_forged_images_before_criu_runs() {
         fs::remove_dir_all(&images).expect("remove");
         copy(real.clone(), images.clone());
     }
+
     // CRIU would fail if it saw this controller, which has no name.
     edit(&images, "cgroup", &[], |cgroups| cgroups.set_bytes(2, [""]));
     resume(&b, &first, &b.script("count-0@2", COUNTER), &checkpoint);
@@ -236,6 +245,7 @@ fn restore_adds_target_restrictions() {
     // Without flags, unshare(2) does nothing.
     const UNSHARE_LOOP: &str =
         "while :; do busybox unshare true 2>/dev/null; echo $?; sleep 0.02; done";
+
     let a = Node::new();
     let b = Node::new();
     let mut from = a.bundle("count-0@1", &sh(UNSHARE_LOOP));
@@ -243,14 +253,17 @@ fn restore_adds_target_restrictions() {
         "defaultAction": "SCMP_ACT_ALLOW",
         "syscalls": [{ "names": ["reboot", "rseq"], "action": "SCMP_ACT_ERRNO" }],
     });
+
     let linux = from.spec.linux_mut().as_mut().expect("linux");
     linux
         .set_seccomp(serde_json::from_value(lax).expect("a profile"))
         .set_masked_paths(None)
         .set_readonly_paths(None);
+
     let mut container = a.start(&from);
     eventually("the container calls unshare", || a.log(&from).len() > 1);
     assert_eq!(a.log(&from)[0], "0");
+
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
         let to = node.script(name, UNSHARE_LOOP);
         let (restored, init) = resume(node, &from, &to, &dump_container(&container, &from));
@@ -263,6 +276,7 @@ fn restore_adds_target_restrictions() {
         assert!(read("mountinfo").contains(" /sys /proc/sys ro"));
         assert_eq!(read("root/proc/interrupts"), "");
         from = to;
+
         container = restored;
     }
 }
@@ -274,6 +288,7 @@ fn deleted_file_under_symlink_is_not_created_on_host() {
     let open_to_all = b.dir.path().join("open");
     fs::create_dir(&open_to_all).expect("mkdir");
     fs::set_permissions(&open_to_all, Permissions::from_mode(0o777)).expect("chmod");
+
     let changed = || stat(&open_to_all).map(|dir| (dir.st_mtime, dir.st_mtime_nsec)).expect("stat");
     let before = changed();
     let script =
@@ -281,6 +296,7 @@ fn deleted_file_under_symlink_is_not_created_on_host() {
     let (first, container) = start_logging_script(&a, &script);
     let checkpoint = dump_container(&container, &first);
     symlink(&open_to_all, first.upper_dir().join("b")).expect("link");
+
     let message = refusal(&b, &first, &checkpoint);
     assert!(message.contains("\"/b/x\", which now resolves through a symlink"), "{message}");
 
@@ -294,14 +310,17 @@ fn deleted_file_under_symlink_is_not_created_on_host() {
     let overlay = fs::File::open(overlay).expect("the container's root");
     nix::unistd::setfsgid(HOST_ID_BASE.into());
     nix::unistd::setfsuid(HOST_ID_BASE.into());
+
     let linked = rustix::fs::symlinkat(&open_to_all, overlay, "b");
     nix::unistd::setfsuid(0.into());
     nix::unistd::setfsgid(0.into());
     linked.expect("link");
+
     let sees_accounts = Path::new(&root).join("etc/passwd").exists();
     let programs = rustix::fs::statvfs(format!("{root}/usr")).expect("/usr").f_flag;
     restored.reply_to_hook(RestoreHook::SetupNamespaces, true).expect("reply to the hook");
     events.next_within(TEST_TIMEOUT).expect("in time");
     assert_eq!(changed(), before, "a file was created on the host");
+
     assert!(!sees_accounts && programs.contains(rustix::fs::StatVfsMountFlags::RDONLY));
 }

@@ -110,6 +110,7 @@ impl Drop for Node {
                 eprintln!("failed to delete {instance}: {error}");
             }
         }
+
         if let Err(error) = self.cgroups.cgroup().remove() {
             eprintln!("failed to remove the cgroup root: {error}");
         }
@@ -125,6 +126,7 @@ fn create_image(image: &Path) {
     for dir in ["bin", "etc", "tmp", "root"] {
         fs::create_dir_all(image.join(dir)).expect("mkdir");
     }
+
     fs::copy("/bin/busybox", image.join("bin/busybox")).expect("busybox-static must be installed");
     for name in [
         "sh", "cat", "id", "sleep", "true", "false", "ls", "grep", "mount", "hostname", "stty",
@@ -132,6 +134,7 @@ fn create_image(image: &Path) {
     ] {
         symlink("busybox", image.join("bin").join(name)).expect("link");
     }
+
     fs::write(image.join("etc/passwd"), "root:x:0:0::/root:/bin/sh\nweb:x:101:102::/srv:/bin/sh\n")
         .expect("write");
     fs::write(image.join("etc/group"), "root:x:0:\nweb:x:102:\nlogs:x:200:web\n").expect("write");

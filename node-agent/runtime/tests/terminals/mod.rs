@@ -54,10 +54,12 @@ fn nested_shell_keeps_job_control() {
     task.send_keys("sh -i\n");
     task.send_keys("name=inner; sh -c 'echo job $((1+1)); exec sleep 999'\n");
     task.wait_for_output("job 2");
+
     let task = task.migrate().migrate();
     task.send_keys("\x1a");
     task.wait_for_output("Stopped");
     task.send_keys("echo $name shell >/dev/tty\n");
+
     task.wait_for_output("inner shell");
 }
 
@@ -101,6 +103,7 @@ fn forged_terminal_metadata_fails_restore() {
     let path = checkpoint.images().join("dray.json");
     let truth: Value =
         serde_json::from_slice(&fs::read(&path).expect("read")).expect("a description");
+
     for (field, forged, expected) in [
         ("number", json!(u32::MAX), "do not match"),
         ("number", json!(7), "Unable to open"),
@@ -112,16 +115,19 @@ fn forged_terminal_metadata_fails_restore() {
         let mut description = truth.clone();
         *description.pointer_mut(&format!("/terminals/0/{field}")).expect("the field") = forged;
         fs::write(&path, description.to_string()).expect("write");
+
         let (node, bundle) = new_node_and_bundle(&task.program);
         let (restored, mut events) =
             restore_until(&node, &task.bundle, &bundle, &checkpoint, RestoreHook::SetupNamespaces);
         restored.reply_to_hook(RestoreHook::SetupNamespaces, true).expect("reply to the hook");
+
         match events.next_within(TEST_TIMEOUT).expect("in time").expect("alive") {
             ShimEvent::RestoreFailed { message } => {
                 assert!(message.contains(expected), "{field}: {message}")
             }
             other => panic!("{field}: {other:?}"),
         }
+
         eventually("nothing is left", || bundle.cgroup.pids().expect("pids").is_empty());
     }
 }
@@ -132,6 +138,7 @@ fn perl(script: &str) -> SpecOverrides {
         "{}END {{ sleep while 1 }} {script}; print qq(ready\\n)",
         include_str!("prelude.pl")
     );
+
     SpecOverrides {
         args: Some(vec!["perl".into(), "-e".into(), program]),
         mounts: vec![bind_shared(Path::new("/usr"), Path::new("/usr"), true)],
@@ -170,15 +177,18 @@ impl Task {
         for (before, after) in before.iter().zip(&after) {
             assert_eq!(before, after);
         }
+
         assert_eq!(before.len(), after.len());
         moved.container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
         while !matches!(
             events.next_within(TEST_TIMEOUT).expect("in time"),
             Some(ShimEvent::Restored { .. })
         ) {}
+
         eventually("all pages are loaded", || {
             !moved.container.status().expect("status").loading_pages
         });
+
         moved
     }
 
@@ -232,6 +242,7 @@ fn describe(process: &Process) -> Vec<String> {
     let mut lines = vec![format!(
         "{name} has terminal {terminal}, foreground {foreground}, signals {pending:x}"
     )];
+
     let pidfd =
         pidfd_open(Pid::from_raw(process.pid).expect("a pid"), PidfdFlags::empty()).expect("pidfd");
     for fd in process.fd().expect("descriptors").flatten() {
@@ -241,11 +252,13 @@ fn describe(process: &Process) -> Vec<String> {
                 pidfd_getfd(&pidfd, fd.fd, PidfdGetfdFlags::empty()).expect("a descriptor"),
             );
             let owner = file.metadata().map(|found| (found.uid(), found.gid(), found.mode()));
+
             // These two flags only show whether a slave was opened by path or through its master.
             let flags = fcntl_getfl(&file).map(|flags| flags - OFlags::LARGEFILE - OFlags::CLOEXEC);
             let settings = (flags, tcgetwinsize(&file), tcgetattr(&file));
             lines.push(format!("{name} has {} open: {target} {owner:?} {settings:?}", fd.fd));
         }
     }
+
     lines
 }

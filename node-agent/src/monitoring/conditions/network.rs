@@ -33,6 +33,7 @@ pub(super) async fn check_overlay(machine: &Machine, assignment: &Assignment) ->
         {
             return Ok(());
         }
+
         if ask_silence(machine, name, peer).await.is_some() {
             unreachable.push(name.as_str());
         }

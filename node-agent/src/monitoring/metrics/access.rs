@@ -63,6 +63,7 @@ impl Access {
                 }
             };
         let checked = self.accepted.lock().get(&credential).copied();
+
         let _turn = match checked {
             Some(at) if at.elapsed() < RECHECK_INTERVAL => return Ok(()),
             None if matches!(credential, Credential::Authorization(_)) => {
@@ -72,6 +73,7 @@ impl Access {
             }
             Some(_) | None => None,
         };
+
         match self.ask_any(&credential).await {
             Some(Err(refusal)) => {
                 self.accepted.lock().remove(&credential);
@@ -85,6 +87,7 @@ impl Access {
             }
             Some(Ok(())) | None => self.accept(credential),
         }
+
         Ok(())
     }
 
@@ -119,11 +122,13 @@ impl Access {
             .credentials
             .channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)
             .ok()?;
+
         let request = UserCredential { credential: Some(credential.clone()) };
         let Err(status) = AccessServiceClient::new(channel).check_metrics_access(request).await
         else {
             return Some(Ok(()));
         };
+
         match status.code() {
             Code::Unauthenticated => Some(Err((StatusCode::UNAUTHORIZED, status.message().into()))),
             Code::PermissionDenied => Some(Err((StatusCode::FORBIDDEN, status.message().into()))),

@@ -96,6 +96,7 @@ pub(super) fn add(
         .tasks
         .values()
         .flat_map(|task| InstanceContainer::containers(&task.instance(), task));
+
     // A migration carries the counters as of its freeze, but they still creep up here, and would
     // then go back.
     let may_leave =
@@ -109,6 +110,7 @@ pub(super) fn add(
     });
     let samples: Vec<Sample<'_>> = samples.collect();
     add_gauges(scrape, &samples);
+
     for (counters, label) in
         [(PLAIN, None), (CPU, Some(("cpu", "total"))), (NETWORK, Some(("interface", "eth0")))]
     {
@@ -164,6 +166,7 @@ pub(super) fn add_volumes(scrape: &mut Scrape, machine: &Machine, assignment: &A
         let local = local_volume(machine, &volume.dir);
         Some((task, &volume.name, dray_volume::usage(&local.image(), &local.mount_point()).ok()?))
     });
+
     scrape
         .rows(measured, |(task, name, _)| {
             [task_labels(task), vec![("volume", name.to_string())]].concat()

@@ -64,6 +64,7 @@ pub(super) fn answer(
             addresses.map(|addresses| records(addresses, kind))
         }
     };
+
     known.unwrap_or(Answer::Forward)
 }
 
@@ -102,6 +103,7 @@ fn find(catalog: &Catalog, host: &str) -> Option<Vec<Ipv4Addr>> {
             service.address.map_or_else(|| service.ready().collect(), |address| vec![address]),
         );
     }
+
     let task: TaskId = host.parse().ok()?;
     let member = catalog.services.get(&task.workload)?.tasks.get(&task.slot)?;
     Some(vec![member.ip])
@@ -131,6 +133,7 @@ fn srv_records(
     let port =
         ports.find(|port| name.strip_prefix('_') == Some(&port.name) && port.protocol == protocol);
     let Some(port) = port else { return Answer::NxDomain };
+
     let ready = service.tasks.iter().filter(|(_, task)| task.ready);
     let targets =
         ready.filter_map(|(slot, _)| Name::from_ascii(spelled(task(workload, *slot), own)).ok());
@@ -159,6 +162,7 @@ fn reverse_lookup(
     if !ranges.tasks.contains(&address) && !ranges.services.contains(&address) {
         return Answer::Forward;
     }
+
     let name = catalog.services.iter().find_map(|(name, service)| {
         let task = service.tasks.iter().find(|(_, task)| task.ip == address);
         let whole = (service.address == Some(address)).then(|| spelled(name, own));
@@ -185,6 +189,7 @@ mod tests {
             stop_index: 0,
             floating_ip: None,
         };
+
         let shop = Service {
             address: Some(Ipv4Addr::new(10, 89, 0, 2)),
             tasks: [(0, member(5, true)), (1, member(6, false)), (2, member(7, true))].into(),
@@ -196,6 +201,7 @@ mod tests {
             }],
             ..Service::default()
         };
+
         let job = Service { tasks: [(0, member(9, true))].into(), ..Service::default() };
         let services = [
             ("shop", shop.clone()),
@@ -233,6 +239,7 @@ mod tests {
         let mut starting = service(&catalog, "shop").unwrap().1.clone();
         starting.tasks.retain(|_, task| !task.ready);
         catalog.services.insert("starting".parse().unwrap(), starting);
+
         let ask = |client, meaning| {
             answer_alias(
                 &catalog,
@@ -241,6 +248,7 @@ mod tests {
                 RecordType::A,
             )
         };
+
         for (client, meaning, wanted) in [
             (9, "shop", "10.89.0.2"),
             (6, "shop", "10.88.0.6"),
@@ -254,6 +262,7 @@ mod tests {
                 "{meaning}"
             );
         }
+
         assert_eq!(ask(9, "gone"), Answer::NxDomain);
     }
 

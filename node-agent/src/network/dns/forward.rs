@@ -99,15 +99,18 @@ impl Forwarder {
                 return unknown;
             }
         };
+
         let is_bare = name.num_labels() == 1;
         if is_bare && !upstreams.has_search_domains {
             return unknown;
         }
+
         let mut asked = name.clone();
         if is_bare {
             // Only a relative name is tried with the node's search domains.
             asked.set_fqdn(false);
         }
+
         match upstreams.look_up(&asked, kind).await {
             Ok(found) => {
                 let mut records = found.answers().to_vec();
@@ -132,6 +135,7 @@ impl Forwarder {
         if let Some(upstreams) = known.as_ref().filter(|upstreams| upstreams.modified == written) {
             return Ok(upstreams.clone());
         }
+
         let upstreams = Upstreams::new(written)?;
         *known = Some(upstreams.clone());
         Ok(upstreams)
@@ -155,6 +159,7 @@ impl Upstreams {
         options.cache_size = CACHE_SIZE;
         options.preserve_intermediates = true;
         options.use_hosts_file = ResolveHosts::Never;
+
         let one = |server: &NameServerConfig| {
             let domain = config.domain().cloned();
             let search = config.search().to_vec();
@@ -176,12 +181,14 @@ impl Upstreams {
         let limit =
             |one| if is_silent(&one) { UNRESPONSIVE_UPSTREAM_TIMEOUT } else { UPSTREAM_TIMEOUT };
         let first = self.resolvers.iter().map(|one| (one, limit(one)));
+
         // If no other resolver responds, retry the unresponsive ones with the full timeout.
         let again = self.resolvers.iter().filter(is_silent).map(|one| (one, UPSTREAM_TIMEOUT));
         for (one, time_limit) in first.chain(again).collect::<Vec<_>>() {
             let answer = timeout(time_limit, one.resolver.lookup(name.clone(), kind)).await;
             let is_silent = matches!(&answer, Err(_) | Ok(Err(NetError::Timeout)));
             one.timed_out.store(is_silent, Ordering::Relaxed);
+
             match answer {
                 Ok(Err(error)) if !matches!(error, NetError::Dns(DnsError::NoRecordsFound(_))) => {
                     failure = error
@@ -190,6 +197,7 @@ impl Upstreams {
                 Err(_) => failure = NetError::Timeout,
             }
         }
+
         Err(failure)
     }
 }
@@ -223,6 +231,7 @@ mod tests {
                 }
             }
         });
+
         server
     }
 
@@ -233,6 +242,7 @@ mod tests {
             FakeReply::Unknown => (3, None),
             FakeReply::Address(address) => (0, Some(address)),
         };
+
         let ends = 12 + asked[12..].iter().position(|byte| *byte == 0)? + 5;
         let counts = [0, 1, 0, u8::from(address.is_some()), 0, 0, 0, 0];
         let mut response = [&asked[..2], &[0x81, 0x80 | code], &counts, &asked[12..ends]].concat();
@@ -240,6 +250,7 @@ mod tests {
             response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
             response.extend(address.octets());
         }
+
         Some(response)
     }
 
@@ -253,11 +264,13 @@ mod tests {
             ([FakeReply::Unknown, second], None),
             ([FakeReply::Nothing, second], Some(address(2))),
         ];
+
         for (replies, expected) in cases {
             let servers = vec![resolver(replies[0]).await, resolver(replies[1]).await];
             let config = ResolverConfig::from_parts(None, Vec::new(), servers);
             let mut options = ResolverOpts::default();
             options.timeout = Duration::from_millis(200);
+
             let upstreams = Upstreams::from_config(&config, options, None).unwrap();
             let found = upstreams.look_up(&"example.org.".parse().unwrap(), RecordType::A).await;
             let found = found.ok().map(|found| found.answers()[0].data.to_string());

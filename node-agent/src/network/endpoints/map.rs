@@ -123,10 +123,12 @@ impl EndpointMap {
         let assigned: BTreeMap<_, _> = nodes.chain(tasks).chain(elsewhere).collect();
         let before = std::mem::replace(&mut self.assigned, assigned);
         let index = std::mem::replace(&mut self.generation, assignment.generation);
+
         for (address, node) in &before {
             if self.assigned.contains_key(address) {
                 continue;
             }
+
             let later = self
                 .followed
                 .get(address)
@@ -140,6 +142,7 @@ impl EndpointMap {
                 self.unsent.subscribe.insert(*address);
             }
         }
+
         let is_new = |(address, node): &(&Ipv4Addr, &Ipv4Addr)| before.get(*address) != Some(*node);
         let gone = before.keys().filter(|address| !self.assigned.contains_key(*address));
         self.assigned
@@ -169,6 +172,7 @@ impl EndpointMap {
             if reported.is_some_and(|reported| reported.index > update.index) {
                 continue;
             }
+
             match node.filter(|node| *node != self.here) {
                 Some(node) => *reported = Some(ReportedLocation { node, index: update.index }),
                 None => self.unsubscribe(*address),
@@ -236,6 +240,7 @@ mod tests {
         );
         map.subscribe(TASK);
         assert_eq!(map.take_changes(), EndpointSubscription::default(), "already subscribed");
+
         for node in [NODE_2, NODE_3] {
             map.apply_update(&update(5, Some(node)));
             assert_eq!(
@@ -243,6 +248,7 @@ mod tests {
                 (Location::Remote(node), EndpointSubscription::default())
             );
         }
+
         assert_eq!(map.full_subscription(), follow());
     }
 
@@ -269,10 +275,12 @@ mod tests {
         };
         check(5, 6, Location::Remote(NODE_3));
         check(7, 6, Location::Remote(NODE_2));
+
         let mut map = map(&[]);
         map.subscribe(TASK);
         map.apply_update(&update(6, Some(NODE_3)));
         map.apply_update(&update(5, Some(NODE_2)));
+
         assert_eq!(
             map.find(TASK),
             Location::Remote(NODE_3),

@@ -78,14 +78,17 @@ pub(super) async fn run_stream(
             assigned.is_some_and(|assigned| assigned.leadership == reported.leadership)
         };
         seen = LogPosition::latest([seen.filter(is_current), assigned]);
+
         let schedulers = node.schedulers(&machine.config.schedulers);
         let scheduler = schedulers[next % schedulers.len()];
+
         // Accept stale data only after every scheduler has failed to provide current data.
         let accept_old = failures >= schedulers.len();
         let ended = subscribe(&machine, scheduler, accept_old, &mut seen, &events).await;
         let reason = ended
             .as_ref()
             .map_or_else(|error| format!("{error:#}"), |()| "the stream has ended".into());
+
         // The receiver outlives this future.
         let _ = events.send(SubscriptionEvent::Ended(format!("{scheduler}: {reason}"))).await;
 
@@ -100,6 +103,7 @@ pub(super) async fn run_stream(
                 failures += 1;
             }
         }
+
         next += 1;
         if failures > 0 && failures.is_multiple_of(schedulers.len()) {
             tokio::time::sleep(pause).await;
@@ -124,12 +128,14 @@ async fn subscribe(
     let first =
         EndpointSubscription { seen: *seen, allow_stale, catalog: true, ..Default::default() };
     requests.send(first.into()).await?;
+
     let mut client = EndpointServiceClient::new(channel);
     let reported = timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(wished))).await;
     let reported = reported.context("timed out waiting for the scheduler")??.into_inner();
     let closed = CancellationToken::new();
     let handle = SubscriptionHandle { requests, _open: closed.clone().drop_guard() };
     events.send(SubscriptionEvent::Connected(handle)).await?;
+
     listen(reported, &closed, seen, events).await
 }
 
@@ -156,6 +162,7 @@ async fn listen(
             Ok(None) => return Err(anyhow!("scheduler closed the stream")),
             Err(status) => return Err(anyhow!("scheduler ended the stream: {status}")),
         }
+
         has_received = true;
     }
 }

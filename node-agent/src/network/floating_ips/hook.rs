@@ -29,6 +29,7 @@ pub(super) async fn run(ips: FloatingIps) {
     let mut hook =
         Hook { ips: &ips, program, path: &path, seen: BTreeMap::new(), repeats: BTreeMap::new() };
     hook.seen.extend(left.into_iter().map(|(address, id)| (address, (id, Instant::now()))));
+
     let mut assignment = ips.node.watch_assignment();
     loop {
         if let Err(error) = hook.sync().await {
@@ -60,6 +61,7 @@ impl Hook<'_> {
             .send_modify(|acquired| acquired.retain(|address, id| held.get(address) == Some(id)));
         self.repeats.retain(|address, _| self.ips.acquired.borrow().contains_key(address));
         self.seen.extend(held.iter().map(|(address, id)| (*address, (id.clone(), Instant::now()))));
+
         let mut result = Ok(());
         for (address, (id, at)) in self.seen.clone() {
             // An earlier call may have taken long.
@@ -85,6 +87,7 @@ impl Hook<'_> {
                     .and(result);
             }
         }
+
         result
     }
 
@@ -108,17 +111,20 @@ impl Hook<'_> {
         command
             .env("DRAY_NODE", self.ips.machine.config.name.as_str())
             .env("DRAY_TASK", id.task.to_string());
+
         let output = timeout(HOOK_TIMEOUT, command.output())
             .await
             .with_context(|| format!("{what} timed out"))?;
         let output = output.with_context(|| format!("failed to run {what}"))?;
         let stderr = String::from_utf8_lossy(&output.stderr);
+
         ensure!(
             output.status.success(),
             "{what} failed ({}): {}",
             output.status,
             stderr.lines().last().unwrap_or_default()
         );
+
         Ok(())
     }
 }

@@ -43,6 +43,7 @@ impl KnownTasks {
         if catalog.index < self.index {
             return DepartedTasks::default();
         }
+
         let all = catalog.services.values().flat_map(|service| service.tasks.values());
         let now = [
             all.clone().filter(|task| !task.gone).map(|task| task.ip).collect(),
@@ -51,6 +52,7 @@ impl KnownTasks {
         let gone = |which: usize| self.known[which].difference(&now[which]).copied().collect();
         let gone = DepartedTasks { empty: gone(0), removed: gone(1) };
         *self = KnownTasks { known: now, index: catalog.index };
+
         gone
     }
 }
@@ -147,17 +149,20 @@ mod tests {
                 )
             });
             let service = Service { tasks: tasks.collect(), ..Service::default() };
+
             Catalog {
                 services: [("shop".parse().unwrap(), service)].into(),
                 index,
                 ..Catalog::default()
             }
         };
+
         let gone = |empty: &[u8], removed: &[u8]| {
             let [empty, removed] =
                 [empty, removed].map(|which| which.iter().copied().map(ip).collect());
             DepartedTasks { empty, removed }
         };
+
         let mut tasks = KnownTasks::default();
         assert_eq!(tasks.gone(&catalog(5, &[(1, false), (2, false), (3, true)])), gone(&[], &[]));
         assert_eq!(
@@ -165,6 +170,7 @@ mod tests {
             gone(&[], &[]),
             "an older catalog is ignored"
         );
+
         assert_eq!(tasks.gone(&catalog(6, &[(1, true), (3, false)])), gone(&[1, 2], &[2]));
         assert_eq!(
             tasks.gone(&catalog(7, &[(1, true), (3, false)])),

@@ -65,18 +65,21 @@ pub(super) fn rules(
     let tasks: Vec<&TaskAssignment> = assignment.owned_and_incoming().collect();
     let sealed =
         tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
+
     // Treat migrating tasks as remote, so that a new connection works on whichever node the task
     // ends up.
     let moving: BTreeSet<Ipv4Addr> =
         assignment.migrations.values().map(|migration| migration.task.ip).collect();
     let local_tasks: BTreeSet<Ipv4Addr> =
         assignment.tasks.values().map(|task| task.ip).filter(|ip| !moving.contains(ip)).collect();
+
     let published: BTreeMap<_, _> = catalog
         .services
         .values()
         .flat_map(|service| published(service, &local_tasks))
         .filter(|(port, _)| !host.reserved_ports.contains(port))
         .collect();
+
     // Only the backends of published ports have external clients. Without the others, fewer changes
     // reload the firewall.
     let backends: BTreeSet<Ipv4Addr> =
@@ -125,6 +128,7 @@ fn floating(local: &[&TaskAssignment], catalog: &Catalog) -> BTreeMap<Ipv4Addr, 
     let known = catalog
         .floating_ips()
         .map(|(address, task, ports)| (address, rules(task, ports.iter().collect())));
+
     let local = local.iter().filter_map(|task| {
         Some((task.floating_ip?.address, rules(task.ip, task.template.ports().collect())))
     });
@@ -202,6 +206,7 @@ fn published(
     let sticky = service.session_affinity == SessionAffinity::ClientIp;
     let tasks = if sticky || near.is_empty() { &ready } else { &near };
     let to = Service { tasks: tasks.iter().copied().collect(), sticky };
+
     service.ports.iter().filter_map(move |port| {
         Some((
             (transport(port), port.publish?),

@@ -31,6 +31,7 @@ pub(super) async fn attach(
     else {
         return Err(Status::invalid_argument("the first message must specify the container"));
     };
+
     let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
     let container = chosen.running(agent).await?;
     let ends = blocking(move || container.attach().context("failed to attach to the container"));
@@ -38,6 +39,7 @@ pub(super) async fn attach(
     let output = async_fd(ends.output)?;
     let input = ends.input.map(async_fd).transpose()?;
     let attached = Attached { stdin: chosen.spec.stdin, tty: chosen.spec.tty };
+
     let (responses, receiver) = mpsc::channel(16);
     let mut assignment = agent.node.watch_assignment();
     tokio::spawn(async move {
@@ -49,6 +51,7 @@ pub(super) async fn attach(
             _ = assignment.wait_for(|now| chosen.has_left(now)) => None,
             () = responses.closed() => None,
         };
+
         feeding.inspect(|feeding| feeding.abort());
         // A migration kills the container on the source. Don't report that as the application's
         // exit.
@@ -60,6 +63,7 @@ pub(super) async fn attach(
         };
         let _ = responses.send(last).await;
     });
+
     Ok(receiver.into())
 }
 

@@ -36,6 +36,7 @@ pub(super) async fn diff(
         };
         DiffResponse { change: kind.into(), path: path.to_string_lossy().into_owned() }
     });
+
     Ok(changes.collect())
 }
 
@@ -50,6 +51,7 @@ pub(super) async fn commit(
         created_by: format!("clusterctl commit {}", chosen.task.task),
         comment: request.message,
     };
+
     let layer = read(agent, &chosen, pack).await?;
     let expected = agent.images.clone();
     let made = agent.machine.blocking(move |machine| {
@@ -61,6 +63,7 @@ pub(super) async fn commit(
     });
     let made = made.await.map_err(rpc::internal)?;
     images::refresh(&agent.images).await;
+
     Ok(describe(&made))
 }
 
@@ -95,6 +98,7 @@ async fn read<T: Send + 'static>(
         return Err(chosen
             .precondition_error("exited or migrated while its files were being read; try again"));
     }
+
     result.map_err(rpc::internal)
 }
 

@@ -45,6 +45,7 @@ pub(super) async fn copy_out(
         helper.stdout.take().ok_or_else(|| Status::internal("copy helper has no stdout pipe"))?;
     let (responses, receiver) = mpsc::channel(8);
     let agent = agent.clone();
+
     tokio::spawn(async move {
         let copy =
             async { Ok(tokio::try_join!(pump(stdout, &responses), helper.wait_with_output())?.1) };
@@ -56,9 +57,11 @@ pub(super) async fn copy_out(
         let done = |warnings| CopyOutResponse {
             message: Some(ResponseMessage::Done(CopyDone { warnings })),
         };
+
         // Ignore a send failure: the client has disconnected.
         let _ = responses.send(warnings.map(done)).await;
     });
+
     Ok(receiver.into())
 }
 
@@ -70,6 +73,7 @@ pub(super) async fn copy_in(
     let Some(Message::Start(CopyInStart { task, container, path, name, owners })) = first else {
         return Err(Status::invalid_argument("the first message must specify the destination"));
     };
+
     let chosen = SelectedContainer::find(agent, &task, &container)?;
     let mut helper =
         start_helper(agent, &chosen, CopyRequest::In { path: path.into(), name, owners }).await?;
@@ -107,6 +111,7 @@ async fn finish(
         }
         ended = exit => ended?,
     };
+
     match String::from_utf8_lossy(&ended.stderr).trim() {
         warnings if ended.status.success() => Ok(warnings.lines().map(Into::into).collect()),
         "" => Err(Status::internal(format!("copy helper failed with {}", ended.status))),

@@ -51,6 +51,7 @@ pub(super) async fn stats(agent: &AgentService, tasks: &[String]) -> Result<Stat
             all.extend(SelectedContainer::find(agent, &task.task.to_string(), &container.name));
         }
     }
+
     let read = agent.machine.blocking(move |machine| {
         all.iter().filter_map(|chosen| counters(machine, chosen).transpose()).collect()
     });
@@ -63,11 +64,13 @@ fn counters(machine: &Machine, chosen: &SelectedContainer) -> Result<Option<Cont
     if cgroup.pids()?.is_empty() {
         return Ok(None);
     }
+
     let usage = cgroup.usage()?;
     let at_ms = boot_ms();
     let io = usage.io.or_else(|| cgroup.process_io());
     let (received_bytes, sent_bytes) = cgroup.network_bytes().unzip();
     let counter = |us| duration(Duration::from_micros(us));
+
     Ok(Some(ContainerStats {
         task: chosen.task.task.to_string(),
         container: chosen.spec.name.clone(),

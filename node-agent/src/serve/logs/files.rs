@@ -41,6 +41,7 @@ impl From<LogRecord> for LogLine {
         if !record.p {
             text.push(b'\n');
         }
+
         let at_ms = at.map_or(0, |at| u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
         LogLine { at: from_ms(at_ms), stream: stream.into(), text: text.into() }
     }
@@ -74,6 +75,7 @@ impl LogReader {
                 found = Some(file);
             }
         }
+
         Ok(LogReader { dir, file: found })
     }
 
@@ -90,6 +92,7 @@ impl LogReader {
                     return Ok(pieces);
                 }
             }
+
             let Some((begins, path)) = next else { return Ok(pieces) };
             // The shim may have deleted the file since it was listed.
             if let Some(file) = LogFile::open(&path, begins)? {
@@ -131,6 +134,7 @@ impl LogFile {
         };
         let inode = file.metadata()?.ino();
         let reader = BufReader::new(file);
+
         Ok(Some(LogFile {
             reader,
             inode,
@@ -153,6 +157,7 @@ impl LogFile {
             if read == 0 || self.partial.last() != Some(&b'\n') {
                 return Ok(None);
             }
+
             let position = self.position;
             self.position += self.partial.len() as u64;
             let record = serde_json::from_slice::<LogRecord>(&self.partial);
@@ -181,6 +186,7 @@ pub(super) mod tests {
             );
             text += "\n";
         }
+
         fs::create_dir_all(dir).unwrap();
         fs::write(path, &text).unwrap();
         begins + text.len() as u64
@@ -204,6 +210,7 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let second = write(dir.path(), 0, 1..4);
         write(dir.path(), second, 4..7);
+
         let lines = read(&mut LogReader::open(dir.path(), None).unwrap());
         assert_eq!(lines.len(), 6);
         for (i, (cursor, _)) in lines.iter().enumerate() {
@@ -239,21 +246,25 @@ pub(super) mod tests {
         assert_eq!(texts(&mut log), "");
         write(&logs, 0, 1..3);
         assert_eq!(texts(&mut log), "1 2");
+
         // Since the last read, the current file was completed and two more were added.
         let second = write(&logs, 0, 3..4);
         let third = write(&logs, second, 4..5);
         write(&logs, third, 5..6);
         assert_eq!(texts(&mut log), "3 4 5");
+
         // The file that is being read is deleted.
         let fourth = write(&logs, third, 6..7);
         write(&logs, fourth, 7..8);
         for path in log_files(&logs).unwrap().values().take(3) {
             fs::remove_file(path).unwrap();
         }
+
         assert_eq!(texts(&mut log), "6 7");
         write(&logs, fourth, 8..9);
         fs::rename(&logs, &previous).unwrap();
         write(&logs, 0, 1..2);
+
         assert_eq!(texts(&mut log), "8 1");
     }
 }

@@ -88,6 +88,7 @@ mod tests {
                 LogLine { at: from_ms(at_ms), stream: stream.into(), text: text.into() },
             )
         };
+
         for (since_ms, tail, expected) in [
             (0, Some(1), "cd"),
             (0, Some(2), "E\ncd"),

@@ -149,6 +149,7 @@ mod tests {
         let before: Vec<u8> = noise.take(1 << 20).collect();
         let mut after = before.clone();
         after.splice(1000..1000, [7; 5]);
+
         let hashes = |data: &[u8]| {
             split_blocks(ContentType::Archive, data).into_iter().map(hash).collect::<Vec<_>>()
         };

@@ -96,11 +96,13 @@ pub(super) fn read_preamble(from: &mut impl Read) -> Result<()> {
     from.read_exact(&mut magic).context("failed to read the magic bytes of the checkpoint file")?;
     ensure!(&magic == MAGIC, "not a Dray checkpoint file");
     from.read_exact(&mut version)?;
+
     let version = u32::from_le_bytes(version);
     ensure!(
         version == VERSION,
         "the checkpoint file has format {version}, and this agent supports only format {VERSION}"
     );
+
     Ok(())
 }
 
@@ -122,6 +124,7 @@ pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, 
         0 => return Ok(None),
         _ => from.read_exact(&mut head[1..]).context("checkpoint file is truncated")?,
     }
+
     let [kind, l0, l1, l2, l3, c0, c1, c2, c3] = head;
     let kind = SectionKind::from_number(kind)?;
     let length = u32::from_le_bytes([l0, l1, l2, l3]);
@@ -130,10 +133,12 @@ pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, 
         length as usize <= SECTION_MAX,
         "checkpoint section of {length} bytes exceeds the size limit"
     );
+
     let mut content = vec![0; length as usize];
     from.read_exact(&mut content).context("checkpoint file is truncated")?;
     let is_intact = checksum(kind, length, &content) == expected;
     ensure!(is_intact, "checkpoint file is corrupt: section checksum mismatch");
+
     Ok(Some((kind, content)))
 }
 
@@ -155,6 +160,7 @@ pub(super) fn block_lengths(content: &[u8]) -> Result<(Vec<u32>, usize)> {
     };
     let count = number(0)? as usize;
     ensure!(count <= BLOCKS_MAX, "checkpoint file's block section has too many blocks ({count})");
+
     let lengths = (0..count).map(|nth| number(4 + 4 * nth)).collect::<Result<Vec<u32>>>()?;
     ensure!(!lengths.contains(&0), "checkpoint file's block section contains an empty block");
     let total: u64 = lengths.iter().map(|length| u64::from(*length)).sum();
@@ -162,5 +168,6 @@ pub(super) fn block_lengths(content: &[u8]) -> Result<(Vec<u32>, usize)> {
         total <= BLOCKS_MAX as u64,
         "checkpoint block section of {total} bytes exceeds the size limit"
     );
+
     Ok((lengths, 4 + 4 * count))
 }

@@ -66,6 +66,7 @@ impl ChainFile {
         let mut sections = Vec::new();
         let mut blocks = 0_u32;
         let mut recipes = Vec::new();
+
         let mut indexes = Vec::new();
         loop {
             let at = file.stream_position()?;
@@ -75,6 +76,7 @@ impl ChainFile {
                 header.is_some() == (kind != SectionKind::Header),
                 "checkpoint header must be the first section and appear only once"
             );
+
             match kind {
                 SectionKind::Header => header = Some(parse(&content, "header")?),
                 SectionKind::Blocks => {
@@ -88,6 +90,7 @@ impl ChainFile {
                 SectionKind::Trailer => trailer = Some(parse(&content, "trailer")?),
             }
         }
+
         let trailer = trailer.context("checkpoint file is incomplete: missing trailer")?;
         let header = header.context("checkpoint file has no header")?;
         Ok(ChainFile {
@@ -131,6 +134,7 @@ impl CheckpointChain {
             "invalid checkpoint chain length {}",
             paths.len()
         );
+
         let files =
             paths.iter().map(|path| ChainFile::scan(path).failed_to("read checkpoint file", path));
         let files = files.collect::<Result<Vec<_>>>()?;
@@ -139,6 +143,7 @@ impl CheckpointChain {
             last.is_some_and(|header| header.base_digest.is_none()),
             "base checkpoint file is missing"
         );
+
         Ok(CheckpointChain { files, cache: VecDeque::new() })
     }
 
@@ -167,6 +172,7 @@ impl CheckpointChain {
             );
             all.extend(hashes.iter().copied().zip(decode_runs(&index.blocks)));
         }
+
         // A checkpoint that reused a missing block would be written without error, but couldn't be
         // restored.
         let exists = |at: &BlockLocation| {
@@ -176,6 +182,7 @@ impl CheckpointChain {
             all.iter().all(|(_, at)| exists(at)),
             "checkpoint block index refers to a missing block"
         );
+
         Ok(all)
     }
 
@@ -203,6 +210,7 @@ impl CheckpointChain {
             data.extend_from_slice(&self.block(location)?);
             ensure!(data.len() <= CHUNK_BYTES, "checkpoint entry exceeds {CHUNK_BYTES} bytes");
         }
+
         match request.message.as_mut() {
             Some(Message::Pages(pages)) => pages.data = data.into(),
             Some(Message::Chunk(chunk)) => chunk.data = data.into(),
@@ -210,6 +218,7 @@ impl CheckpointChain {
                 ensure!(data.is_empty(), "checkpoint entry has an unexpected payload")
             }
         }
+
         Ok(request)
     }
 
@@ -231,20 +240,24 @@ impl CheckpointChain {
         if let Some((_, unpacked)) = self.cache.iter().find(|(cached, _)| *cached == key) {
             return Ok(unpacked.clone());
         }
+
         let content = self.files[depth].section(at, SectionKind::Blocks)?;
         let (lengths, from) = block_lengths(&content)?;
         let mut starts = vec![0];
         for length in lengths {
             starts.push(starts.last().copied().unwrap_or(0) + length as usize);
         }
+
         let bytes = Bytes::from(decompress(&content[from..], BLOCKS_MAX)?);
         ensure!(
             starts.last() == Some(&bytes.len()),
             "checkpoint block lengths do not match the size of the decompressed section"
         );
+
         let unpacked = Arc::new(DecodedSection { starts, bytes });
         self.cache.push_front((key, unpacked.clone()));
         self.cache.truncate(CACHED_SECTIONS);
+
         Ok(unpacked)
     }
 }

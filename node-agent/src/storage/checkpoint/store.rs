@@ -45,6 +45,7 @@ impl CheckpointStore {
             .mode(0o700)
             .create(&dir)
             .failed_to("create", &dir)?;
+
         let is_left = |path: &PathBuf| match path.extension().and_then(OsStr::to_str) {
             Some(TEMP_EXTENSION) => true,
             // Orphaned digest: the agent was killed before renaming the checkpoint, or after
@@ -55,6 +56,7 @@ impl CheckpointStore {
         for path in entries(&dir)?.filter(is_left) {
             remove_file(&path)?;
         }
+
         Ok(CheckpointStore { dir, next: AtomicU64::new(1), rename_lock: Mutex::default() })
     }
 
@@ -104,10 +106,12 @@ impl CheckpointStore {
         let sync = || File::open(&self.dir)?.sync_all();
         remove_file(&self.path(name))?;
         sync()?;
+
         let mut beside = File::create(self.digest_path(name))?;
         beside.write_all(file.digest.as_bytes())?;
         beside.sync_all()?;
         std::fs::rename(path, self.path(name))?;
+
         Ok(sync()?)
     }
 
@@ -117,6 +121,7 @@ impl CheckpointStore {
             .filter(|path| path.extension().is_some_and(|ending| ending == CHECKPOINT_EXTENSION));
         let names =
             files.filter_map(|path| path.file_stem()?.to_str()?.parse::<CheckpointName>().ok());
+
         // Skip files without a digest; they will be fetched again.
         Ok(names
             .filter_map(|name| {

@@ -33,6 +33,7 @@ pub(crate) async fn sync_store(checkpoints: Checkpoints) {
         if assigned.generation > 0 {
             missed |= !remove_unassigned(&checkpoints, &assigned.checkpoints).await;
         }
+
         for wanted in assigned.checkpoints.values() {
             if let Err(error) = ensure_local(&checkpoints, wanted).await {
                 tracing::warn!(
@@ -42,6 +43,7 @@ pub(crate) async fn sync_store(checkpoints: Checkpoints) {
                 missed = true;
             }
         }
+
         tokio::select! {
             // Cancel-safe: if the timer fires first, the next call still sees the change.
             changed = assignment.changed() => if changed.is_err() { return },
@@ -78,6 +80,7 @@ async fn remove_unassigned(
     if others.is_empty() {
         return expected.is_empty();
     }
+
     let removed = checkpoints.blocking(move |store| {
         others.iter().try_for_each(|name| {
             tracing::info!(
@@ -91,6 +94,7 @@ async fn remove_unassigned(
     if let Err(error) = &removed {
         tracing::warn!("failed to remove checkpoint: {error:#}");
     }
+
     refresh(checkpoints).await;
     removed.is_ok() && expected.is_empty()
 }
@@ -113,6 +117,7 @@ pub(crate) async fn ensure_chain(
         paths.push(checkpoints.store.path(&name));
         next = assigned.subject.base.clone();
     }
+
     Ok(paths)
 }
 
@@ -125,6 +130,7 @@ async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment
     if checkpoints.digests.borrow().get(name) == Some(&file.digest) {
         return Ok(());
     }
+
     let mut failures = Vec::new();
     for holder in
         assigned.holders.iter().filter(|holder| **holder != checkpoints.machine.config.listen)
@@ -138,6 +144,7 @@ async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment
             Err(error) => failures.push(format!("{holder}: {error:#}")),
         }
     }
+
     if failures.is_empty() {
         bail!("no available node has the file of checkpoint {name}")
     } else {
@@ -158,6 +165,7 @@ async fn fetch(
     let mut chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?.into_inner();
     let temp_file = checkpoints.store.temp_file()?;
     let mut to = create(&temp_file)?;
+
     let mut left = file.size_bytes;
     while let Some(chunk) = chunks.message().await.map_err(rpc::remote_error)? {
         left = left
@@ -166,6 +174,7 @@ async fn fetch(
         tokio::task::block_in_place(|| to.write_all(&chunk.data))
             .context("failed to write the checkpoint file")?;
     }
+
     let name = name.clone();
     let file = file.clone();
     let commit = move |store: &CheckpointStore| {
@@ -178,5 +187,6 @@ async fn fetch(
         );
         store.commit(&temp_file, &name, &file)
     };
+
     checkpoints.blocking(commit).await
 }

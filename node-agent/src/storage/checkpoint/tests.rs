@@ -18,6 +18,7 @@ fn subject() -> CheckpointSubject {
         "kind": "service", "replicas": 1,
         "template": {"containers": [{"name": "main", "image": "redis:7"}]},
     });
+
     CheckpointSubject {
         task: "redis-0".parse().unwrap(),
         labels: Default::default(),
@@ -75,6 +76,7 @@ fn task(changed: u64) -> Vec<MigrateRequest> {
             checksum: 7,
         })
     });
+
     let chunk = |data, last| {
         Message::Chunk(MigrateChunk { archive: "files".into(), data, last, coding: 0 })
     };
@@ -136,6 +138,7 @@ fn base_whose_index_names_missing_blocks_is_refused() {
             .unwrap();
         write_section(&mut file, SectionKind::Trailer, &serde_json::to_vec(&TRAILER).unwrap())
             .unwrap();
+
         let mut base = CheckpointChain::open(&[dir.path().join("a")]).unwrap();
         let next = CheckpointWriter::create(
             &dir.path().join("b"),
@@ -154,6 +157,7 @@ fn incremental_checkpoint_stores_only_changes() {
     let mut base = CheckpointChain::open(&[path("a")]).unwrap();
     let less = write(&path("b"), &header(Some("sha256:a")), Some(&mut base), &task(3));
     assert!(less < full / 20, "{less} of {full}");
+
     let mut base = CheckpointChain::open(&[path("b"), path("a")]).unwrap();
     let least = write(&path("c"), &header(Some("sha256:b")), Some(&mut base), &task(3));
     assert!(least < less, "{least} of {less}");
@@ -167,6 +171,7 @@ fn incremental_checkpoint_stores_only_changes() {
 fn large_index_spans_sections() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
+
     // Use tiny pages to get many blocks cheaply.
     let memory = (0..INDEX_BLOCKS as u64 + 9).map(|page| {
         let data = Bytes::copy_from_slice(&page.to_le_bytes());
@@ -177,6 +182,7 @@ fn large_index_spans_sections() {
         memory.map(|message| MigrateRequest { message: Some(message) }).collect();
     write(&path("a"), &header(None), None, &messages);
     assert_eq!(sections(&path("a"), SectionKind::Index), 2);
+
     // An incremental checkpoint reuses the blocks of both index sections.
     let mut base = CheckpointChain::open(&[path("a")]).unwrap();
     write(&path("b"), &header(Some("sha256:a")), Some(&mut base), &messages);
@@ -193,6 +199,7 @@ fn corrupt_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a");
     write(&path, &header(None), None, &task(0));
+
     let good = std::fs::read(&path).unwrap();
     let mut at = 3;
     while at < good.len() {
@@ -202,6 +209,7 @@ fn corrupt_file_is_rejected() {
         assert!(replayed(std::slice::from_ref(&path)).is_err(), "byte {at}");
         at += good.len() / 50;
     }
+
     for length in [0, 5, 12, 100, good.len() / 2, good.len() - 1] {
         std::fs::write(&path, &good[..length]).unwrap();
         assert!(replayed(std::slice::from_ref(&path)).is_err(), "{length} bytes");
@@ -215,17 +223,21 @@ fn store_keeps_only_complete_files() {
     let name = "first".parse().unwrap();
     let temp_file = store.temp_file().unwrap();
     write(&temp_file, &header(None), None, &task(0));
+
     let file = describe(&temp_file, 5).unwrap();
     store.commit(&temp_file, &name, &file).unwrap();
     assert_eq!(file.size_bytes, std::fs::metadata(store.path(&name)).unwrap().len());
+
     // Leftovers of a killed agent.
     for left in ["7.new", "half.sha256"] {
         std::fs::write(dir.path().join("checkpoints").join(left), b"half").unwrap();
     }
+
     let store = CheckpointStore::open(dir.path().join("checkpoints")).unwrap();
     assert_eq!(store.list().unwrap(), [(name.clone(), file.digest)].into());
     assert_eq!(std::fs::read_dir(dir.path().join("checkpoints")).unwrap().count(), 2);
     store.remove(&name).unwrap();
+
     assert!(store.list().unwrap().is_empty());
 }
 
@@ -244,6 +256,7 @@ fn commit_new_never_overwrites_and_removes_temp_file() {
             "{digest}"
         );
     }
+
     assert_eq!(store.list().unwrap(), [(name.clone(), "sha256:a".to_owned())].into());
     assert_eq!(std::fs::read_to_string(store.path(&name)).unwrap(), "sha256:a");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "temporary file was not removed");
@@ -255,8 +268,10 @@ fn unsupported_format_error_names_both_versions() {
     let path = dir.path().join("old");
     let old = b"DRAYCKPT\x01\0\0\0sections";
     std::fs::write(&path, old).unwrap();
+
     let refused =
         format!("{:#}", CheckpointChain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
     assert!(refused.contains("has format 1, and this agent supports only format 4"), "{refused}");
+
     assert_eq!(std::fs::read(&path).unwrap(), old);
 }

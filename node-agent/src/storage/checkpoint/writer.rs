@@ -49,10 +49,12 @@ impl CheckpointWriter {
         let mut file = std::io::BufWriter::new(create(path)?);
         write_preamble(&mut file)?;
         write_section(&mut file, SectionKind::Header, &serde_json::to_vec(header)?)?;
+
         let index = match base {
             Some(base) => BlockIndex::from_base(base.index()?),
             None => BlockIndex::default(),
         };
+
         Ok(CheckpointWriter {
             file,
             index,
@@ -91,6 +93,7 @@ impl CheckpointWriter {
         };
         let entry = CheckpointEntry { request: Some(request), blocks: encode_runs(blocks) };
         entry.encode_length_delimited(&mut self.recipe)?;
+
         if self.recipe.len() >= RECIPE_BYTES { self.flush_recipe() } else { Ok(()) }
     }
 
@@ -114,6 +117,7 @@ impl CheckpointWriter {
         if let Some(location) = self.index.find(&hash) {
             return Ok(location);
         }
+
         let location = BlockLocation { depth: 0, number: self.next };
         self.next = self.next.checked_add(1).context("checkpoint has too many blocks")?;
         self.index.add(hash, location);
@@ -123,9 +127,11 @@ impl CheckpointWriter {
             self.blocks.len() <= BLOCKS_MAX,
             "block section must be flushed before it exceeds the limit"
         );
+
         if self.blocks.len() >= BLOCKS_BYTES {
             self.flush_blocks()?;
         }
+
         Ok(location)
     }
 
@@ -133,10 +139,12 @@ impl CheckpointWriter {
         if self.lengths.is_empty() {
             return Ok(());
         }
+
         let mut content = u32::try_from(self.lengths.len())?.to_le_bytes().to_vec();
         content.extend(self.lengths.drain(..).flat_map(u32::to_le_bytes));
         content.extend(compress(&self.blocks)?);
         self.blocks.clear();
+
         write_section(&mut self.file, SectionKind::Blocks, &content)
     }
 

@@ -81,15 +81,18 @@ impl ImageFetch<'_> {
             Arc::new(self.machine.blocking(|machine| Ok(machine.images.start_ingest()?)).await?);
         let mut missing: Vec<&Layer> =
             image.layers.iter().filter(|layer| !ingest.has(&layer.blob)).collect();
+
         // Start the largest layer first, because it determines the total download time.
         missing.sort_by_key(|layer| (Reverse(layer.blob.size), &layer.blob.digest));
         missing.dedup();
         let bytes = missing.iter().fold(0, |sum: u64, layer| sum.saturating_add(layer.blob.size));
         self.check_free_space(bytes)?;
         self.progress.reset(bytes);
+
         let fetches: Vec<_> = missing.into_iter().map(|layer| self.layer(&ingest, layer)).collect();
         let fetched = stream::iter(fetches).buffer_unordered(MAX_PARALLEL_LAYERS);
         fetched.try_collect::<()>().await.map_err(explain_full_disk)?;
+
         let reference = reference.clone();
         let image = image.clone();
         let unpack = self.unpack;
@@ -100,6 +103,7 @@ impl ImageFetch<'_> {
             }
             Ok(ingest.finish(&reference, &image)?)
         };
+
         self.machine.blocking(finish).await.map_err(explain_full_disk)
     }
 
@@ -109,9 +113,11 @@ impl ImageFetch<'_> {
             blob_bytes <= most,
             "image size exceeds the limit of {most} bytes (`limits.image`)"
         );
+
         let root = self.machine.images.root();
         let reserve = &self.machine.limits.reserve;
         let free = reserve.free_bytes().failed_to("get the free space of", root)?;
+
         // Image metadata doesn't record a layer's unpacked size. Use the blob size as a lower
         // bound.
         let needed = blob_bytes.saturating_mul(1 + u64::from(self.unpack));
@@ -124,6 +130,7 @@ impl ImageFetch<'_> {
             root.display(),
             free >> 20
         );
+
         Ok(())
     }
 
@@ -134,6 +141,7 @@ impl ImageFetch<'_> {
             self.progress.set_transferred(&layer.blob.digest, layer.blob.size);
             return Ok(());
         };
+
         let mut failure = anyhow!("no node or registry has layer {}", layer.blob.digest);
         for origin in self.origins {
             let what = format!("layer {} from {}", layer.blob.digest.short(), origin.name());
@@ -142,6 +150,7 @@ impl ImageFetch<'_> {
                 self.progress.note(format!("{what}: {error}; discarding it and retrying once"));
                 attempt = self.attempt(ingest, layer, origin).await;
             }
+
             failure = match attempt {
                 Ok(()) => return Ok(()),
                 Err(LayerError::Fatal(error)) => return Err(error.context(what)),
@@ -156,6 +165,7 @@ impl ImageFetch<'_> {
                 }
             };
         }
+
         Err(failure)
     }
 
@@ -174,6 +184,7 @@ impl ImageFetch<'_> {
         let wanted = layer.clone();
         let unpack = self.unpack;
         let limits = self.machine.limits.image;
+
         let storing = tokio::task::spawn_blocking(move || {
             let chunks = std::iter::from_fn(move || arrived.blocking_recv());
             if unpack {
@@ -182,6 +193,7 @@ impl ImageFetch<'_> {
                 ingest.add_blob(&wanted.blob, chunks)
             }
         });
+
         let passed = self.forward_chunks(&layer.blob.digest, chunks, to_disk).await;
         let stored = storing.await.map_err(|panic| LayerError::Fatal(panic.into()))?;
         passed.map_err(LayerError::Unavailable)?;
@@ -243,11 +255,13 @@ impl Peer {
             "node {} is unreachable",
             self.address
         );
+
         let answer =
             self.client.clone().fetch_blob(DigestRequest { digest: digest.to_string() }).await;
         let is_unreachable =
             answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
         self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
+
         Ok(answer
             .map_err(remote_error)?
             .into_inner()

@@ -47,6 +47,7 @@ async fn documents(peer: &Peer, digest: &Digest) -> Result<ImageDocuments> {
     if let Some(chosen) = manifest.select_platform(&Platform::host())? {
         manifest = serde_json::from_slice(&document(peer, &chosen.digest, &mut documents).await?)?;
     }
+
     let config = manifest.config.context("image manifest has no config")?;
     let platform: Platform =
         serde_json::from_slice(&document(peer, &config.digest, &mut documents).await?)?;
@@ -54,6 +55,7 @@ async fn documents(peer: &Peer, digest: &Digest) -> Result<ImageDocuments> {
         platform.architecture == Platform::host().architecture,
         "image platform {platform} does not match this node's architecture"
     );
+
     Ok(documents)
 }
 
@@ -65,6 +67,7 @@ async fn document(peer: &Peer, digest: &Digest, documents: &mut ImageDocuments) 
         bytes.extend_from_slice(&chunk);
         ensure!(bytes.len() as u64 <= MAX_DOCUMENT_BYTES, "image metadata {digest} is too large");
     }
+
     ensure!(Digest::of(&bytes) == *digest, "image metadata {digest} is corrupt: digest mismatch");
     documents.add(bytes.clone());
     Ok(bytes)

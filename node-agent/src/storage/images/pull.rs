@@ -87,11 +87,13 @@ impl PullSpec {
             platform.matches(&host),
             "this node's platform is {host}, not {platform}: choose another node with --node"
         );
+
         ensure!(
             platform == host || reference.digest().is_none(),
             "--platform can't be combined with a digest: use the digest of the platform-specific \
              image instead"
         );
+
         let own = request.repositories.last().and_then(|own| own.registry.as_ref());
         let pem = own.map(|own| &own.keys_pem).filter(|pem| !pem.is_empty());
         let keys = pem.map(|pem| TrustedKeys::from_pem(pem)).transpose()?;
@@ -124,17 +126,20 @@ async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, I
         Some(entry) => repository.manifest(&entry.digest.to_string()).await?,
         None => named.clone(),
     };
+
     if let Some(keys) = &wanted.keys {
         let mut digests = vec![named.digest, chosen.digest.clone()];
         digests.dedup();
         repository.verify(&digests, keys).await?;
     }
+
     let mut documents = ImageDocuments::default();
     documents.add(fetch_config(repository, &chosen).await?);
     documents.add(chosen.bytes);
     if wanted.reference.digest().is_some() {
         documents.add(named.bytes);
     }
+
     Ok((documents.image(wanted.reference.digest().unwrap_or(&chosen.digest))?, documents))
 }
 
@@ -145,11 +150,13 @@ async fn fetch_manifest(repository: &Repository, wanted: &PullSpec) -> Result<Fe
     if let Some(digest) = reference.digest() {
         return Ok(repository.manifest(&digest.to_string()).await?);
     }
+
     let tag = reference.tag().unwrap_or_default();
     let reply = match repository.manifest(tag).await {
         Err(RegistryError::NotFound(reply)) if wanted.suggests_tags => reply,
         fetched => return Ok(fetched?),
     };
+
     Err(match tokio::time::timeout(TAG_SUGGESTION_TIMEOUT, repository.tags()).await {
         Ok(Ok(tags)) if !tags.is_empty() => {
             anyhow!(
@@ -175,5 +182,6 @@ async fn fetch_config(repository: &Repository, fetched: &FetchedManifest) -> Res
         platform.matches(&host),
         PlatformError { wanted: host.to_string(), available: vec![platform.to_string()] }
     );
+
     Ok(bytes)
 }

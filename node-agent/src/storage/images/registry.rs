@@ -24,10 +24,12 @@ pub(crate) async fn check(settings: &v1::RegistrySettings) -> Result<v1::LoginRe
     if !settings.keys_pem.is_empty() {
         TrustedKeys::from_pem(&settings.keys_pem)?;
     }
+
     let registry = RegistryClient::new(client_settings(settings), Arc::new(drop))?;
     if settings.password.is_empty() {
         return Ok(v1::LoginRegistryResponse { auth_not_required: false });
     }
+
     match registry.check().await {
         Ok(asked) => Ok(v1::LoginRegistryResponse { auth_not_required: !asked }),
         Err(error @ RegistryError::Denied(_)) => {
@@ -46,6 +48,7 @@ pub(crate) async fn search(request: &wire::NodeSearchRequest) -> Result<v1::Sear
         name: format!("{host}/{name}"),
         description: description.unwrap_or_default(),
     };
+
     let items = if request.tags {
         let tags = registry
             .for_pull(&source.name)
@@ -57,6 +60,7 @@ pub(crate) async fn search(request: &wire::NodeSearchRequest) -> Result<v1::Sear
         let found = registry.search(&source.name).await.map_err(|error| with_hint(&host, error))?;
         found.into_iter().map(|found| result(found.name, found.description)).collect()
     };
+
     Ok(v1::SearchImagesResponse { items })
 }
 
@@ -76,6 +80,7 @@ pub(crate) async fn push(
     let manifest = tokio::fs::read(machine.images.blob_path(image.platform_manifest_digest()))
         .await
         .context("failed to read the image manifest")?;
+
     let mut blobs: Vec<Blob> = image
         .blobs()
         .filter(|blob| blob.digest != *image.platform_manifest_digest())
@@ -83,6 +88,7 @@ pub(crate) async fn push(
         .collect();
     blobs.sort_by(|a, b| a.digest.cmp(&b.digest));
     blobs.dedup();
+
     let size_bytes = blobs.iter().map(|blob| blob.size).sum();
     progress.reset(size_bytes);
     let upload = |blob: Blob| async move {
@@ -93,10 +99,12 @@ pub(crate) async fn push(
             .push_blob(&blob, &file, move |bytes| progress.set_transferred(&digest, bytes))
             .await
     };
+
     let advised = |error| with_hint(repository.host(), error);
     let uploads = stream::iter(blobs).map(upload).buffer_unordered(MAX_PARALLEL_UPLOADS);
     uploads.try_collect::<()>().await.map_err(advised)?;
     repository.push_manifest(tag, &manifest).await.map_err(advised)?;
+
     let reference = request.reference.clone();
     let digest = image.platform_manifest_digest().to_string();
     Ok(wire::StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 })

@@ -80,11 +80,13 @@ impl SecretStore {
         let FetchedSecrets { instance, container, root_id, contents } = fetched;
         ensure_tmpfs(&self.root)?;
         ensure_tmpfs(&self.directories)?;
+
         let dir = self.dir(instance, container);
         // Clear the cache first, so that an interrupted write leaves the container marked as
         // outdated.
         remove_tree(&dir.join("cache"))?;
         private_dir(&dir.join("cache"))?;
+
         let mut mounts = Vec::new();
         for (number, file) in container.files.iter().enumerate() {
             let tmpfs = if file.source.key.is_some() { &self.root } else { &self.directories };
@@ -94,11 +96,13 @@ impl SecretStore {
             // The runtime doesn't follow symlinks, and `run_dir` may contain one.
             mounts.push(bind_shared(&path.canonicalize()?, file.path.as_ref(), true));
         }
+
         let variables = variables(container, contents)?;
         replace_file(&dir.join("env"), &variables)?;
         for (source, content) in contents {
             replace_file(&cache_file(&dir, source), &content.encode_to_vec())?;
         }
+
         Ok(SecretMounts { mounts, env: (!variables.is_empty()).then(|| dir.join("env")) })
     }
 
@@ -119,6 +123,7 @@ fn ensure_tmpfs(dir: &Path) -> Result<()> {
     if is_mount_point(dir) {
         return Ok(());
     }
+
     let with = |options| {
         mount("dray-secrets", dir, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options)
     };
@@ -145,6 +150,7 @@ fn variables(container: &Container, contents: &SecretValues) -> Result<Vec<u8>> 
             bytes.extend([variable.name.as_bytes(), b"=", value, b"\0"].concat());
         }
     }
+
     Ok(bytes)
 }
 
@@ -175,12 +181,14 @@ impl Writer<'_> {
             self.overwrite(&new, value)?;
             fs::rename(&new, dir.join(key))?;
         }
+
         for entry in fs::read_dir(dir)? {
             let name = entry?.file_name();
             if !self.content.entries.contains_key(name.to_string_lossy().as_ref()) {
                 fs::remove_file(dir.join(name))?;
             }
         }
+
         Ok(())
     }
 

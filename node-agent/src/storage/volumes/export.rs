@@ -60,10 +60,12 @@ fn send(
         );
         std::thread::sleep(TRANSFER_POLL_INTERVAL);
     }
+
     // After a migration, the data left on this node is stale.
     let assignment = volumes.node.assignment();
     let has_left = |dir| assignment.volumes.get(dir).is_some_and(|action| !action.is_primary());
     ensure!(!dirs.values().any(has_left), "the volume is no longer on this node; try again");
+
     let inputs = dirs
         .values()
         .map(|dir| snapshot_input(volumes, dir, |local| local.track(&volumes.node).map(unshared)))
@@ -71,9 +73,11 @@ fn send(
     let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?
         .lifting_io_limits(machine, dirs.values().next());
     let mut out = chunk_writer(to, |data| Ok(Chunk { data }));
+
     let names = dirs.keys().cloned().collect::<Vec<_>>().join("\n");
     let length = u16::try_from(names.len()).context("too many volumes for one archive")?;
     out.write_all(&[&MAGIC[..], &length.to_le_bytes(), names.as_bytes()].concat())?;
+
     snapshotter.send(&mut out, &|| !to.is_closed())
 }
 
@@ -86,6 +90,7 @@ pub(crate) async fn import(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must identify the volume"));
     };
+
     let chunks = requests.map(|request| match request.map(|request| request.message) {
         Ok(Some(Message::Chunk(chunk))) => Ok(chunk),
         Ok(_) => Err(Error::other("unexpected message after the start of the import stream")),
@@ -111,10 +116,12 @@ fn store(
         !locals.iter().any(LocalVolume::exists),
         "the volumes of this import already exist on this node"
     );
+
     let sizes = unpack(machine, &locals, start.max_bytes, stream);
     if sizes.is_err() {
         locals.iter().try_for_each(LocalVolume::remove)?;
     }
+
     let stored = |(id, size_bytes): (_, u64)| StoredVolume {
         dir: dir(id).to_string(),
         name: id.to_string(),
@@ -130,6 +137,7 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
         read_array(stream).ok() == Some(MAGIC),
         "not an archive created by `clusterctl volume export`, or an unsupported archive format"
     );
+
     let mut names = vec![0; u16::from_le_bytes(read_array(stream)?).into()];
     stream.read_exact(&mut names).context("failed to read the archive header")?;
     let names = String::from_utf8_lossy(&names);
@@ -142,12 +150,14 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
         );
         names = vec![name];
     }
+
     let ids = names
         .iter()
         .map(|name| format!("{task}/{name}").parse())
         .collect::<Result<Vec<VolumeId>, _>>()?;
     let distinct: BTreeSet<&str> = ids.iter().map(VolumeId::base_name).collect();
     ensure!(distinct.len() == ids.len(), "the archive contains a duplicate volume name");
+
     Ok(ids)
 }
 
@@ -166,6 +176,7 @@ fn unpack(
     let apply = |index: usize, round: &mut _| Ok(targets[index].apply(round).map(drop)?);
     read_snapshot(&mut machine.limits.reserve.guard(&mut *stream), locals.len(), apply)?;
     ensure!(stream.fill_buf()?.is_empty(), "unexpected data after the end of the archive");
+
     let finish = |(local, mut target): (&LocalVolume, BlockReceiver)| {
         target.finish()?;
         ensure!(
@@ -177,5 +188,6 @@ fn unpack(
         sync_parent(&local.image())?;
         Ok(fs::metadata(local.image())?.len())
     };
+
     locals.iter().zip(targets).map(finish).collect()
 }

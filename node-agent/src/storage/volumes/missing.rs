@@ -36,6 +36,7 @@ async fn check(volumes: &VolumeService, dir: &VolumeDir) {
             // A snapshot has just been stored.
             return;
         }
+
         if exists {
             outcomes.remove(dir);
         } else {

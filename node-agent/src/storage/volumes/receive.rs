@@ -40,11 +40,13 @@ pub(crate) async fn receive(
     let Some(Message::Group(group)) = first else {
         return Err(Status::invalid_argument("the first message must identify the replicas"));
     };
+
     let assigned = volumes.node.assignment();
     let members = group.members.iter().map(|member| assigned_replica(&assigned, member, &source));
     let members = members.collect::<Result<Vec<_>, _>>()?;
     let mut assignment = volumes.node.watch_assignment();
     let watched = members.clone();
+
     // Stop on reassignment: a partitioned source keeps sending even after a task on this node
     // starts using the replica.
     let reassigned = async move {
@@ -53,12 +55,14 @@ pub(crate) async fn receive(
         };
         let _ = assignment.wait_for(|now| has_changed(now)).await;
     };
+
     let chunks = requests.map_while(|request| match request.ok()?.message? {
         Message::Chunk(chunk) => Some(std::io::Result::Ok(chunk)),
         Message::Group(_) => None,
     });
     let chunks = Box::pin(futures::StreamExt::take_until(chunks, reassigned));
     let (responses, stream) = mpsc::channel(4);
+
     tokio::task::spawn_blocking(move || {
         // Keep the stream open until the error has been queued.
         let mut snapshots = SyncIoBridge::new(StreamReader::new(chunks));
@@ -67,6 +71,7 @@ pub(crate) async fn receive(
             let _ = responses.blocking_send(Err(rpc::aborted(error)));
         }
     });
+
     Ok(stream.into())
 }
 
@@ -83,6 +88,7 @@ fn assigned_replica(
         ))
     };
     let size_bytes = assigned_size(assignment, &dir, source).ok_or_else(unknown)?;
+
     Ok(AssignedReplica {
         dir,
         size_bytes,
@@ -138,12 +144,14 @@ fn receive_snapshots(
         };
         ensure!(members.iter().all(is_kept), "the replica is no longer assigned to this node");
         LocalReplica::commit(&mut group)?;
+
         let stored = |one: &AssignedReplica| {
             (
                 one.dir.clone(),
                 ReplicationOutcome::Stored { at_ms, idle_generation: one.idle_generation },
             )
         };
+
         // Publish all members at once, so that a single Raft log entry covers the whole group.
         volumes.replicated.send_modify(|outcomes| outcomes.extend(members.iter().map(stored)));
         respond(responses, ResponseMessage::Stored(true))?;

@@ -77,16 +77,19 @@ pub(super) async fn run(volumes: &VolumeService) {
             .machine
             .volume_links
             .retain(|path| volume_dir(path).is_some_and(|dir| assigned.volumes.contains_key(&dir)));
+
         // Dropping its guard cancels a replicator.
         sending.retain(|group, (order, _)| wanted.get(group) == Some(order));
         let is_sent = |dir: &VolumeDir| {
             sending.values().flat_map(|(order, _)| &order.members).any(|one| one.replica == *dir)
         };
+
         volumes.replicated.send_modify(|outcomes| {
             outcomes.retain(|dir, _| {
                 is_sent(dir) || assigned.volumes.get(dir).is_some_and(VolumeAction::is_replica)
             });
         });
+
         for (group, order) in wanted {
             sending.entry(group).or_insert_with(|| {
                 let volumes = volumes.clone();
@@ -97,6 +100,7 @@ pub(super) async fn run(volumes: &VolumeService) {
                 (order, guard)
             });
         }
+
         tokio::select! {
             // A replicator exits only after it was canceled, so there is nothing to handle.
             changed = assignment.changed() => if changed.is_err() { return },
@@ -123,6 +127,7 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
         else {
             continue;
         };
+
         // The migration takes over the sender, and sends the next snapshot.
         if assignment.migrates_into(replica_dir) {
             continue;
@@ -136,6 +141,7 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
             idle: *idle,
             members: Vec::new(),
         };
+
         let member = ReplicatedVolume {
             dir: dir.clone(),
             replica: replica_dir.clone(),
@@ -144,6 +150,7 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
         };
         specs.entry(group.clone()).or_insert(order).members.push(member);
     }
+
     specs
 }
 
@@ -178,6 +185,7 @@ impl Replicator {
             FAILURES_TO_REPORT => tracing::warn!(%volume, "{reason}"),
             _ => tracing::debug!(%volume, "{reason}"),
         }
+
         if failures >= FAILURES_TO_REPORT {
             let failed = |one: &ReplicatedVolume| {
                 (one.replica.clone(), ReplicationOutcome::Failed { reason: reason.clone() })
@@ -186,6 +194,7 @@ impl Replicator {
                 .replicated
                 .send_modify(|outcomes| outcomes.extend(self.spec.members.iter().map(failed)));
         }
+
         failures
     }
 
@@ -229,6 +238,7 @@ impl Replicator {
             });
             inputs.push(input);
         }
+
         Ok((inputs, ReplicaGroup { members }))
     }
 
@@ -241,6 +251,7 @@ impl Replicator {
         if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
             return Ok(VOLUME_POLL_INTERVAL);
         }
+
         let mut peer = rpc::peer_client(machine, &order.node, order.to)?;
         let this = self.clone();
         let (inputs, group) = machine.blocking(move |machine| this.open_volumes(machine)).await?;
@@ -249,6 +260,7 @@ impl Replicator {
         to.send(request(Message::Group(group)))
             .await
             .context("failed to start the replication stream")?;
+
         let answers = self
             .cancel
             .run_until_cancelled(peer.replicate_volume(ReceiverStream::new(messages)))
@@ -256,12 +268,14 @@ impl Replicator {
             .context("replication canceled")?;
         let mut answers = answers.map_err(rpc::remote_error)?.into_inner();
         let this = self.clone();
+
         machine
             .blocking(move |machine| {
                 let snapshotter = this.resync(machine, inputs, &mut answers)?;
                 this.send_all(machine, snapshotter, &to, &mut answers)
             })
             .await?;
+
         Ok(if order.idle { order.interval } else { RETRY_STEP })
     }
 
@@ -304,6 +318,7 @@ impl Replicator {
             |chunk| request(Message::Chunk(chunk)),
             self.cancel.clone(),
         );
+
         loop {
             let started = Instant::now();
             let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());
@@ -313,9 +328,11 @@ impl Replicator {
                     bail!("unexpected response from the replica's node")
                 };
             }
+
             sent?;
             snapshotter.confirm();
             self.record_success();
+
             if self.spec.idle
                 || !self.wait_for_next(machine, started)
                 || !snapshotter.is_incremental()
@@ -332,11 +349,13 @@ impl Replicator {
             if self.cancel.is_cancelled() || self.must_wait(machine) {
                 return false;
             }
+
             // A snapshot shouldn't prolong the freeze of a short migration.
             let intervals = if self.is_in_precopy() { 2 } else { 1 };
             if started.elapsed() >= self.spec.interval * intervals {
                 return true;
             }
+
             Handle::current().block_on(
                 self.cancel.run_until_cancelled(tokio::time::sleep(VOLUME_POLL_INTERVAL)),
             );

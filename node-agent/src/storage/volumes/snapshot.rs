@@ -136,6 +136,7 @@ impl Snapshotter {
                 image.send(out)?;
             }
         }
+
         self.precopy(out, is_wanted)?;
         ensure!(is_wanted(), "snapshot canceled");
         let (mut rest, at_ms) = self.spool_rest()?;
@@ -144,6 +145,7 @@ impl Snapshotter {
         io::copy(&mut rest, out)?;
         out.write_all(&END_MARKER.to_le_bytes())?;
         out.write_all(&at_ms.to_le_bytes())?;
+
         Ok(out.flush()?)
     }
 
@@ -157,11 +159,13 @@ impl Snapshotter {
             if pending <= PRECOPY_THRESHOLD_BYTES || pending > limit_bytes || !is_wanted() {
                 return Ok(());
             }
+
             let mut sent_bytes = 0;
             for (index, source, _) in self.mounted() {
                 out.write_all(&index.to_le_bytes())?;
                 sent_bytes += source.send_while(out, is_wanted)?.data_bytes;
             }
+
             limit_bytes = if sent_bytes > limit_bytes { 0 } else { sent_bytes / 2 };
         }
     }
@@ -179,6 +183,7 @@ impl Snapshotter {
         let unlimited =
             self.limited.as_ref().map(|(machine, local)| UnlimitedIo::for_volume(machine, local));
         let _unlimited = unlimited.transpose()?;
+
         // Declared first, so that it is dropped after the thaw.
         let _guard = ThawGuard::start(&dirs)
             .context("failed to start the watchdog that thaws volumes if the agent dies")?;
@@ -187,14 +192,17 @@ impl Snapshotter {
             .map(|dir| volume::freeze(dir))
             .collect::<Result<Vec<VolumeFreezeGuard>, _>>()?;
         let at_ms = unix_ms();
+
         for ((index, source, _), frozen) in self.mounted().zip(&frozen) {
             spool.write_all(&index.to_le_bytes())?;
             source.send_final(&mut spool, frozen)?;
         }
+
         ensure!(
             frozen.iter().all(VolumeFreezeGuard::is_still_frozen),
             "a volume was unmounted during the snapshot"
         );
+
         Ok((spool.file, at_ms))
     }
 
@@ -286,11 +294,13 @@ impl ThawGuard {
         // has completed by then.
         const SCRIPT: &str =
             r#"command -v fsfreeze || exit; read -r _; for dir; do fsfreeze -u "$dir"; done"#;
+
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, "dray-thaw-guard"]).args(dirs).process_group(0);
         let mut guard = ThawGuard(
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?,
         );
+
         let ready = guard
             .0
             .stdout
@@ -298,6 +308,7 @@ impl ThawGuard {
             .context("failed to start the helper that thaws volumes if the agent crashes")?
             .read_exact(&mut [0]);
         ready.context("fsfreeze not found on this node; install util-linux")?;
+
         Ok(guard)
     }
 }

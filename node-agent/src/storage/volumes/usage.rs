@@ -33,6 +33,7 @@ pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesRes
         let found = usage(&local.image(), &local.mount_point())
             .or_else(|_| usage_at_rest(&local.image()))
             .ok()?;
+
         let usage = VolumeUsage {
             size_bytes: local.image().metadata().ok()?.len(),
             used_bytes: found.used_bytes,
@@ -42,6 +43,7 @@ pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesRes
         };
         Some((dir, usage))
     };
+
     MeasureVolumesResponse { usage: dirs.into_iter().filter_map(measure).collect() }
 }
 
@@ -59,6 +61,7 @@ pub(super) async fn watch_pressure(
         let before = *disk_pressure.borrow();
         let check =
             move |machine: &Machine| check_disk(machine, before == Some(true), is_task_leaving);
+
         match machine.blocking(check).await {
             Ok(now) if before != Some(now) => {
                 if now {
@@ -69,6 +72,7 @@ pub(super) async fn watch_pressure(
             Ok(_) => {}
             Err(error) => tracing::debug!("failed to measure the disk's free space: {error:#}"),
         }
+
         // The source learns of a migration before the target is prepared, so the ballast is freed
         // before the source's first write. Under pressure, any change may have freed space.
         let has_pressure = *disk_pressure.borrow() == Some(true);
@@ -102,9 +106,11 @@ fn resize_ballast(path: &Path, bytes: u64) -> io::Result<()> {
     if present == bytes {
         return Ok(());
     }
+
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     if bytes > 0 {
         fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
     }
+
     Ok(())
 }

@@ -234,6 +234,7 @@ pub(super) fn for_field(path: &str) -> Option<String> {
         "healthcheck" | "readinessProbe" | "livenessProbe" => "probe",
         section => section,
     };
+
     // Compose has no containers, so its users write their fields further out.
     let is_outside = section == "spec" || (section == "template" && name != "restart");
     let misplaced = || {

@@ -56,6 +56,7 @@ impl Reader {
                 (None, _) => self.unknown_field(of, key, value, &path),
             }
         }
+
         // A required field that is missing next to an unknown one is usually the same mistake.
         let is_clean = self.problems.len() == known_problems;
         for field in of.fields().filter(|field| is_clean && is_required(field)) {
@@ -70,6 +71,7 @@ impl Reader {
                 );
             }
         }
+
         Some(message)
     }
 
@@ -90,10 +92,12 @@ impl Reader {
             );
             return None;
         }
+
         let mut seen = BTreeSet::new();
         for (key, value) in entries.iter().filter(|(key, _)| !seen.insert(key)) {
             self.report(value.key_position, &child(path, key), "duplicate field".into());
         }
+
         Some(entries)
     }
 
@@ -157,6 +161,7 @@ impl Reader {
             (_, kind) => self.value(node, &kind, path),
         };
         let Some(value) = value else { return };
+
         let rivals = field
             .containing_oneof()
             .map(|oneof| oneof.fields().collect::<Vec<_>>())
@@ -169,6 +174,7 @@ impl Reader {
                 format!("can't be combined with `{}`", other.json_name()),
             );
         }
+
         message.set_field(field, value);
     }
 
@@ -283,9 +289,11 @@ fn time(text: &str, of: &MessageDescriptor) -> Result<Value, String> {
             format!("invalid time {text:?}: use a value such as 2026-01-31T12:00:00Z")
         })?
     };
+
     let mut message = DynamicMessage::new(of.clone());
     message.set_field_by_number(1, Value::I64(time.as_secs().try_into().unwrap_or(i64::MAX)));
     message.set_field_by_number(2, Value::I32(time.subsec_nanos().cast_signed()));
+
     Ok(Value::Message(message))
 }
 

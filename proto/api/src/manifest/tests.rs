@@ -29,6 +29,7 @@ fn load_text(text: &str) -> Result<Vec<CheckedWorkload>, String> {
     };
     let mut workloads = Vec::new();
     let mut lines = Vec::new();
+
     for document in parse(text) {
         match document.map(|document| document.definition) {
             Ok(Definition::Workload(workload)) => workloads.push(check_workload(workload).unwrap()),
@@ -36,6 +37,7 @@ fn load_text(text: &str) -> Result<Vec<CheckedWorkload>, String> {
             Err(problems) => lines.extend(problems.into_iter().map(line)),
         }
     }
+
     if lines.is_empty() { Ok(workloads) } else { Err(lines.join("\n")) }
 }
 
@@ -270,6 +272,7 @@ spec:
 ",
     )
     .unwrap_err();
+
     for advice in [
         "`kind: Workload`",
         "`update:",
@@ -322,6 +325,7 @@ fn container_fields_on_the_workload_are_reported_together() {
     ] {
         assert!(problems.contains(advice), "no {advice} in\n{problems}");
     }
+
     assert!(!problems.contains("template.restart:"), "{problems}");
 }
 
@@ -344,6 +348,7 @@ fn rejects_yaml_bombs_quickly() {
     let bomb = format!("a0: &a0 [x,x,x,x,x,x,x,x,x]\n{bomb}");
     let labels = "metadata:\n  name: redis\n  labels: {a: &x b, c: *x}";
     let started = std::time::Instant::now();
+
     for text in [
         format!("{bomb}{GOOD}"),
         "[".repeat(1_000_000),
@@ -355,6 +360,7 @@ fn rejects_yaml_bombs_quickly() {
         let problem = load_text(&text).unwrap_err();
         assert!(problem.starts_with(|c: char| c.is_ascii_digit()), "{problem:.200}");
     }
+
     assert!(started.elapsed() < std::time::Duration::from_secs(20), "{:?}", started.elapsed());
     // Ordinary use of an alias is accepted.
     assert!(load_text(&GOOD.replace("metadata:\n  name: redis", labels)).is_ok());
@@ -396,6 +402,7 @@ fn manifest_reference_covers_every_field() {
     let manifests = reference().split("\n---\n");
     let manifests: Vec<serde_json::Value> =
         manifests.map(|manifest| serde_saphyr::from_str(manifest).unwrap()).collect();
+
     // These have the same fields as `containers` and `healthcheck`.
     let is_repeat =
         |place: &str| ["/initContainers/", "Probe"].iter().any(|name| place.contains(name));
@@ -406,6 +413,7 @@ fn manifest_reference_covers_every_field() {
         if is_repeat(&place) {
             continue;
         }
+
         // Combine the fields of all list items: an env var has only one of value, secret and
         // config.
         let list = place.rsplit_once('/').and_then(|(parent, _)| page.pointer(parent)?.as_array());
@@ -415,15 +423,18 @@ fn manifest_reference_covers_every_field() {
             .chain(list.into_iter().flatten());
         let all = all.filter_map(serde_json::Value::as_object);
         let described: BTreeSet<&String> = all.flat_map(serde_json::Map::keys).collect();
+
         let mut other = page.clone();
         let fields = other.pointer_mut(&place).and_then(serde_json::Value::as_object_mut).unwrap();
         fields
             .insert(UNKNOWN.into(), fields.values().next().cloned().unwrap_or_else(|| "?".into()));
+
         let problems = load_text(&other.to_string()).err().unwrap_or_default();
         // Labels and counted resources may have any name.
         let Some((_, known)) = problems.split_once("unknown field; expected one of: ") else {
             continue;
         };
+
         let has = |field: &str| described.iter().any(|known| *known == field);
         let asks = CHECKS.iter().any(|check| has(check));
         for field in known.split(", ").filter(|field| !asks || !CHECKS.contains(field)) {
@@ -453,6 +464,7 @@ fn manifest_reference_shows_defaults() {
             default => assert_eq!(default, shown, "{place}"),
         }
     }
+
     let shown = load_text(reference()).unwrap().remove(0);
     let small = "{apiVersion: dray/v1, kind: Workload, metadata: {name: redis}, spec: {template: \
         {containers: [{image: 'redis:7'}]}}}";

@@ -39,6 +39,7 @@ impl Route {
                     "the query string has too many parameters",
                 ));
             }
+
             if self
                 .body_field()
                 .is_some_and(|field| name.split('.').next() == Some(field.json_name()))
@@ -48,8 +49,10 @@ impl Route {
                     "must be in the body, not in the query string",
                 ));
             }
+
             set(&mut root, &self.message, &name, &value)?;
         }
+
         let parameter = self.parameter.as_ref().map(|super::Parameter { field, .. }| {
             decode(field, &path.parameter).map(|value| (field.as_str(), value))
         });
@@ -58,10 +61,12 @@ impl Route {
             (None, Some((field, value))) => set(&mut root, &self.message, field, &value)?,
             (None, None) => {}
         }
+
         let message = json::read(&root, &self.message).map_err(violations)?;
         if !self.call.is_client_streaming() {
             return Ok(message);
         }
+
         let mut first = DynamicMessage::new(self.call.input());
         first.set_field_by_name(START, Value::Message(message));
         Ok(first)
@@ -80,28 +85,34 @@ impl Route {
                 "must be 1 to 63 characters of a-z, 0-9 and '-'",
             ));
         }
+
         let Some((field, value)) = parameter else {
             if self.message.get_field_by_name("namespace").is_some() {
                 return set(root, &self.message, "namespace", name);
             }
+
             let own = format!("namespace={name}");
             edit(
                 root,
                 "filter",
                 |filter| if filter.is_empty() { own } else { format!("{own},{filter}") },
             );
+
             return Ok(());
         };
+
         let full = namespace::qualify(&value, name);
         if namespace::of(&full) != name {
             return Err(ValidationError::field(field, format!("is not in the namespace {name}")));
         }
+
         edit(root, field, |given| {
             if given.is_empty() { full.clone() } else { namespace::qualify(given, name) }
         });
         if let Some(metadata) = field.strip_suffix(".name") {
             set(root, &self.message, &format!("{metadata}.namespace"), name)?;
         }
+
         set(root, &self.message, field, &full)
     }
 
@@ -153,6 +164,7 @@ fn set(
     let Some(node) = keys.into_iter().try_fold(root, entry) else {
         return Err(ValidationError::field(name, "is inside a value that isn't a mapping"));
     };
+
     match &mut node.value {
         Tree::Missing | Tree::Null if is_list => node.value = Tree::List(vec![value]),
         Tree::Missing | Tree::Null => *node = value,
@@ -165,6 +177,7 @@ fn set(
             ));
         }
     }
+
     Ok(())
 }
 
@@ -183,11 +196,13 @@ fn resolve<'n>(of: &MessageDescriptor, name: &'n str) -> (Vec<&'n str>, Option<F
     let Some((first, rest)) = name.split_once('.') else {
         return (vec![name], of.get_field_by_json_name(name));
     };
+
     let (mut keys, field) = match of.get_field_by_json_name(first).as_ref().and_then(nested) {
         Some(of) => resolve(&of, rest),
         None => (vec![rest], None),
     };
     keys.insert(0, first);
+
     (keys, field)
 }
 
@@ -196,11 +211,13 @@ fn entry<'n>(node: &'n mut Node, key: &str) -> Option<&'n mut Node> {
     if matches!(node.value, Tree::Missing | Tree::Null) {
         *node = empty();
     }
+
     let Tree::Map(entries) = &mut node.value else { return None };
     let index = entries.iter().position(|(name, _)| name == key).unwrap_or(entries.len());
     if index == entries.len() {
         entries.push((key.into(), Node::default()));
     }
+
     Some(&mut entries[index].1)
 }
 

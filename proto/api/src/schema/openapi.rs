@@ -19,12 +19,14 @@ pub(super) fn openapi() -> Value {
     for route in route::routes(&POOL) {
         paths[path(&route)][route.verb.to_ascii_lowercase()] = operation(&route, &mut schemas);
     }
+
     paths["/healthz"] = probe("Healthz", "Succeeds while the scheduler's process serves requests.");
     paths["/readyz"] = probe(
         "Readyz",
         "Succeeds while the scheduler has a leader, and the cluster isn't on hold.",
     );
     schemas.by_name.insert("Error".into(), error());
+
     let tags = POOL
         .services()
         .map(|service| json!({ "name": service.name(), "description": service.comment() }));
@@ -76,6 +78,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
     let in_query = in_query.map(|(name, field)| query_parameter(&name, &field, schemas));
     let parameters: Vec<Value> = path_parameter(route).into_iter().chain(in_query).collect();
     let status = if route.output == Output::WebSocket { "101" } else { "200" };
+
     let mut operation = json!({
         "operationId": operation_id(route),
         "tags": [route.call.parent_service().name()],
@@ -86,6 +89,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
     if let Some(body) = request_body(route, schemas) {
         operation["requestBody"] = body;
     }
+
     operation
 }
 
@@ -198,6 +202,7 @@ fn error() -> Value {
         "properties": { "field": text("The field's path."), "description": text("What is wrong with the field.") },
     });
     let reasons: Vec<&str> = Reason::ALL.iter().map(|reason| reason.name()).collect();
+
     let detail = json!({
         "type": "object",
         "required": ["@type"],
@@ -209,6 +214,7 @@ fn error() -> Value {
             "fieldViolations": { "type": "array", "items": violation },
         },
     });
+
     let error = json!({
         "type": "object",
         "required": ["code", "status", "message"],
@@ -219,6 +225,7 @@ fn error() -> Value {
             "details": { "type": "array", "items": detail },
         },
     });
+
     json!({
         "type": "object",
         "description": "An error, as in https://google.aip.dev/193.",

@@ -25,11 +25,13 @@ pub(super) fn page() -> String {
     let routes = route::routes(&POOL);
     let mut services: Vec<_> = POOL.services().collect();
     services.sort_by_key(|service| service.name().to_owned());
+
     let contents: String = services
         .iter()
         .map(|service| format!("- {}: {}\n", link(service.name()), service.comment()))
         .collect();
     let calls: String = services.iter().map(|of| service(of, &routes)).collect();
+
     format!(
         "{INTRODUCTION}\n{contents}- [Types](#types)\n- [Error reasons](#error-reasons)\n{calls}{}{}",
         types(),
@@ -50,11 +52,13 @@ fn call(call: &MethodDescriptor, routes: &[Route]) -> String {
         stream(call.is_server_streaming()),
         link(call.output().name())
     );
+
     let request = if call.is_client_streaming() {
         format!("- Takes a stream of {}.\n{returns}", link(call.input().name()))
     } else {
         returns + &fields(&call.input())
     };
+
     let right = crate::access::find(call.name())
         .map(|(_, right)| format!("- Requires {right}.\n"))
         .unwrap_or_default();
@@ -86,6 +90,7 @@ fn types() -> String {
         POOL.all_messages().filter(|of| of.package_name() == "dray.v1" && has_section(of));
     let messages =
         messages.map(|of| (of.name().to_owned(), format!("{}\n{}", of.comment(), fields(&of))));
+
     let enums = POOL.all_enums().filter(|of| of.package_name() == "dray.v1");
     let sections: BTreeMap<_, _> =
         messages.chain(enums.map(|of| (of.name().to_owned(), describe_enum(&of) + "\n"))).collect();
@@ -111,11 +116,13 @@ fn field(field: &FieldDescriptor) -> String {
         kind if field.is_list() => format!("list of {}", type_name(&kind)),
         kind => type_name(&kind),
     };
+
     let note = match field.containing_oneof().filter(|oneof| oneof.fields().len() > 1) {
         Some(_) => ", one of",
         None if is_required(field) => ", required",
         None => "",
     };
+
     format!(
         "| `{}` | {kind}{note} | {} |\n",
         field.json_name(),

@@ -45,6 +45,7 @@ fn every_field_and_enum_value_has_a_comment() {
             assert!(!field.comment().is_empty(), "{} has no comment", field.full_name());
         }
     }
+
     for of in POOL.all_enums().filter(|of| of.package_name() == "dray.v1") {
         for value in of.values() {
             assert!(!value.comment().is_empty(), "{} has no comment", value.full_name());

@@ -41,6 +41,7 @@ pub(super) fn manifest_schema() -> Value {
         json!({ "if": is_kind, "then": schemas.of_kind(kind) })
     };
     let cases: Vec<Value> = kinds.iter().zip(&names).map(case).collect();
+
     json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "Dray manifest",
@@ -70,10 +71,12 @@ impl Schemas {
             .filter(|field| self.requires(field))
             .map(FieldDescriptor::json_name)
             .collect();
+
         let mut schema = json!({ "type": "object", "properties": properties });
         if !required.is_empty() {
             schema["required"] = json!(required);
         }
+
         schema
     }
 
@@ -110,6 +113,7 @@ impl Schemas {
             self.by_name.insert(name.into(), Value::Null);
             self.by_name[name] = define(self);
         }
+
         match self.spelling {
             Spelling::Canonical => json!({ "$ref": format!("#/components/schemas/{name}") }),
             Spelling::Accepted => json!({ "$ref": format!("#/definitions/{name}") }),
@@ -123,6 +127,7 @@ impl Schemas {
             schema["properties"]["apiVersion"] = self.one_of(&[API_VERSION]);
             schema["properties"]["kind"] = self.one_of(&[of.name()]);
         }
+
         let conflicts: Vec<Value> = of.oneofs().flat_map(|oneof| conflicts(&oneof)).collect();
         if self.spelling == Spelling::Accepted {
             schema["additionalProperties"] = false.into();
@@ -130,6 +135,7 @@ impl Schemas {
                 schema["not"] = json!({ "anyOf": conflicts });
             }
         }
+
         schema
     }
 

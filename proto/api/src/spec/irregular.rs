@@ -23,6 +23,7 @@ impl Message for Template {
             at.read("init_containers", wire.init_containers).unwrap_or_default();
         let others: Vec<Container> = at.read("containers", wire.containers).unwrap_or_default();
         let grace = at.read("termination_grace_period", wire.termination_grace_period);
+
         Some(Template {
             containers: init
                 .into_iter()
@@ -110,6 +111,7 @@ impl Message for Probe {
                 return at.refuse("missing check type; set one of http, tcp, exec, grpc");
             }
         };
+
         Some(Probe {
             check,
             interval: at.read("interval", wire.interval).unwrap_or(Probe::DEFAULT_INTERVAL),
@@ -216,6 +218,7 @@ impl Message for SecretFile {
         };
         let mode =
             mode.or_else(|| at.within("mode", |at| at.refuse("must be octal, such as \"0440\"")));
+
         let owner = owner(&wire.owner)
             .or_else(|| at.within("owner", |at| at.refuse("must be a numeric UID or UID:GID")));
         let on_change = at.read("on_change", wire.on_change).unwrap_or_default();

@@ -56,6 +56,7 @@ fn container() -> spec::Container {
         memory: Some(MemoryBytes(64 << 20)),
         pids: Some(pids),
     };
+
     spec::Container {
         name: "main".into(),
         image: "redis:7".into(),
@@ -273,6 +274,7 @@ fn job_defaults_are_applied() {
         active_deadline: from_ms(5000),
         ..Default::default()
     });
+
     let cron = Some(wire::CronPolicy { schedule: "@daily".into(), ..Default::default() });
     let r#type = wire::WorkloadType::Cron.into();
     let spec =
@@ -283,6 +285,7 @@ fn job_defaults_are_applied() {
         (spec.replicas, restart.mode, restart.retries),
         (3, spec::RestartMode::OnFailure, Some(3))
     );
+
     assert_eq!(checked(Some(write(spec.clone()))), Ok(spec));
 }
 

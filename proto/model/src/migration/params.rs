@@ -157,6 +157,7 @@ mod tests {
             MigrationParams { verify: Verification::Contents, ..params }.freeze_timeout_ms(false),
             600_000
         );
+
         assert_eq!(
             MigrationParams { dirty_tracking: DirtyTracking::None, timeout_ms: 1000, ..params }
                 .freeze_timeout_ms(false),

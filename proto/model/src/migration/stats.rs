@@ -117,10 +117,12 @@ impl MigrationStats {
         const STEP_NAME_BYTES_MAX: usize = 128;
         const ROUNDS_MAX: usize = 2048;
         const REASON_BYTES_MAX: usize = 512;
+
         self.steps.truncate(STEPS_MAX);
         for step in self.steps.iter_mut() {
             crate::event::shorten(&mut step.name, STEP_NAME_BYTES_MAX);
         }
+
         self.rounds.truncate(ROUNDS_MAX);
         crate::event::shorten(&mut self.engine_reason, REASON_BYTES_MAX);
     }
@@ -132,19 +134,23 @@ impl MigrationStats {
         for step in other.steps.iter().filter(|step| !old.steps.contains(step)) {
             self.steps.push(step.clone());
         }
+
         for round in other.rounds.iter().filter(|round| !old.rounds.contains(round)) {
             self.rounds.push(*round);
         }
+
         self.bytes = self.bytes.max(other.bytes);
         self.frozen_bytes = self.frozen_bytes.max(other.frozen_bytes);
         self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
         self.freeze_us = self.freeze_us.max(other.freeze_us);
         self.throttle_percent = self.throttle_percent.max(other.throttle_percent);
         self.files_renumbered |= other.files_renumbered;
+
         if other.engine.is_some() {
             self.engine = other.engine;
             self.engine_reason.clone_from(&other.engine_reason);
         }
+
         *self != old
     }
 }
@@ -164,11 +170,13 @@ mod tests {
             bytes: TransferBytes { memory: 4096, ..TransferBytes::default() },
             ..MigrationStats::default()
         };
+
         let mut all = MigrationStats::default();
         assert!(all.merge(&part));
         assert!(!all.merge(&part));
         assert_eq!(all, part);
         assert!(all.merge(&MigrationStats { freeze_us: 9, ..MigrationStats::default() }));
+
         assert_eq!((all.bytes.total(), all.freeze_us), (4096, 9));
     }
 }

@@ -52,11 +52,13 @@ impl BackupScheduleSpec {
         if let Some(problem) = repository_problem(&self.repository) {
             found.add("repository", problem);
         }
+
         found.check(
             is_label(&self.secret),
             "secret",
             "must be the name of a secret in the same namespace, without a dot",
         );
+
         found.check_duration("interval", self.interval, Duration::from_secs(1)..=YEAR);
         found.check(self.selector.to_string().len() <= TEXT_BYTES_MAX, "selector", "is too long");
         found.check(self.keep_last != Some(0), "keepLast", "must be at least 1");
@@ -98,6 +100,7 @@ mod tests {
         ] {
             assert_eq!(repository_problem(fine), None, "{fine}");
         }
+
         for refused in [
             "",
             "backup",

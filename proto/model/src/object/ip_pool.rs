@@ -53,6 +53,7 @@ impl IpPoolSpec {
         let network = self.network;
         let problem = format!("{network} has host bits: write {}", network.trunc());
         found.check(network == network.trunc(), "network", problem);
+
         let size = |range: &AddressRange| {
             u64::from(u32::from(range.last).saturating_sub(range.first.into())) + 1
         };
@@ -61,6 +62,7 @@ impl IpPoolSpec {
             return found
                 .add("addresses", format!("has {count} addresses: use 1 to {ADDRESSES_MAX}"));
         }
+
         let is_unusable = |address: &Ipv4Addr| {
             let is_special = address.is_loopback() || !(1..224).contains(&address.octets()[0]);
             is_special || [network.network(), network.broadcast()].contains(address)
@@ -68,6 +70,7 @@ impl IpPoolSpec {
         if let Some(address) = self.hosts().find(is_unusable) {
             found.add("addresses", format!("{address} can't be a host's address; leave it out"));
         }
+
         for (i, range) in self.addresses.iter().enumerate() {
             let is_unique = !self.addresses[..i].iter().any(|earlier| earlier.overlaps(*range));
             found.check(
@@ -76,6 +79,7 @@ impl IpPoolSpec {
                 format!("{range} overlaps an earlier item"),
             );
         }
+
         found.check(
             self.namespaces.iter().all(|name| is_label(name)),
             "namespaces",
@@ -107,6 +111,7 @@ impl FromStr for AddressRange {
             .zip(last.trim().parse().ok())
             .filter(|(first, last)| first <= last);
         let range = ends.map(|(first, last)| AddressRange { first, last });
+
         range.or_else(|| text.parse::<Ipv4Net>().ok().map(Into::into)).ok_or_else(|| {
             format!(
                 "invalid addresses {text:?}: use 192.0.2.50, 192.0.2.50-192.0.2.59 or \
@@ -164,6 +169,7 @@ mod tests {
         for (network, addresses, expected) in table {
             assert_eq!(problems(network, addresses), expected);
         }
+
         assert!("192.0.2.9-192.0.2.1".parse::<AddressRange>().is_err());
     }
 }

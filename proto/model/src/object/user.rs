@@ -168,6 +168,7 @@ mod tests {
                 (is_granted, binding.into())
             );
         }
+
         for invalid in ["", "root", "admin:shop", "viewer:", "viewer:a:b"] {
             assert!(invalid.parse::<RoleBinding>().is_err(), "{invalid}");
         }

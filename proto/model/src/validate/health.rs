@@ -26,6 +26,7 @@ pub(super) fn check_health(found: &mut Violations<'_>, container: &Container) {
     if let Some(probe) = &container.liveness_probe {
         check_probe(&mut found.within("livenessProbe"), probe);
     }
+
     let hooks = &container.lifecycle;
     for (field, hook) in
         [("lifecycle.postStart", &hooks.post_start), ("lifecycle.preStop", &hooks.pre_stop)]
@@ -51,6 +52,7 @@ fn check_probe(found: &mut Violations<'_>, probe: &Probe) {
     } else {
         found.check_duration("timeout", probe.timeout, PROBE_TIMEOUT_MIN..=HOUR);
     }
+
     found.check_range("failureThreshold", probe.failure_threshold, 1..=FAILURES_MAX);
     found.check_duration("startPeriod", probe.start_period, Duration::ZERO..=DAY);
 }
@@ -67,6 +69,7 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
             let problem = format_args!(
                 "invalid path {path:?}: must start with / and contain no spaces, such as /healthz"
             );
+
             found.check(
                 path.starts_with('/') && is_word(path) && !path.contains('#'),
                 "http.path",
@@ -91,6 +94,7 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
                 ),
                 Some(_) => {}
             }
+
             found.check(
                 command.iter().all(|arg| !arg.contains('\0')),
                 "exec.command",
@@ -116,6 +120,7 @@ fn check_headers(found: &mut Violations<'_>, field: &str, headers: &BTreeMap<Str
         field,
         format_args!("has more than {HEADERS_MAX} headers"),
     );
+
     let is_token_byte =
         |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     let is_text_byte = |byte: u8| byte == b' ' || byte.is_ascii_graphic();

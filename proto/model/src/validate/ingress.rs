@@ -16,6 +16,7 @@ pub(super) fn check_ingress(found: &mut Violations<'_>, spec: &WorkloadSpec) {
         "ingress",
         format_args!("has more than {ROUTES_MAX} routes"),
     );
+
     found.check(
         spec.ingress.is_empty() || !spec.kind.is_job(),
         "ingress",
@@ -36,24 +37,29 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
          case, without scheme or port"
     );
     found.check(is_name && !is_address && host.len() <= TEXT_BYTES_MAX, "host", problem);
+
     let needs_dns = domain != host
         && *tls == TlsMode::Auto
         && tls_secret.is_none()
         && !host.ends_with(".localhost");
+
     found.check(
         !needs_dns,
         "host",
         "ACME can't prove a wildcard over HTTP; set `tlsSecret`, or `tls: internal`",
     );
+
     let is_path = path.starts_with('/')
         && is_plain(path, "")
         && !path.contains("//")
         && !path.contains("/..");
+
     found.check(
         is_path,
         "path",
         format_args!("invalid path {path:?}: write a prefix such as /api, without wildcards"),
     );
+
     match (port, redirect) {
         (Some(port), None) => found.check(*port > 0, "port", "must be between 1 and 65535"),
         (None, Some(url)) => {
@@ -70,6 +76,7 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
         (None, None) => found.add("port", "is required, unless the route has `redirect`"),
         (Some(_), Some(_)) => found.add("redirect", "can't be combined with `port`"),
     }
+
     if let Some(secret) = tls_secret {
         found.check(
             is_label(secret),
@@ -78,6 +85,7 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
         );
         found.check(*tls == TlsMode::Auto, "tlsSecret", "can't be combined with `tls`");
     }
+
     let is_text = directives.len() <= DIRECTIVES_BYTES_MAX && !directives.contains('\0');
     found.check(
         is_text,

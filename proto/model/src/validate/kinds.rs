@@ -19,12 +19,14 @@ pub(super) fn check_kind(found: &mut Violations<'_>, spec: &WorkloadSpec) {
         "job",
         "is only allowed for `type: job` and `type: cron`",
     );
+
     found.check(spec.cron.is_none() || is_cron, "cron", "is only allowed for `type: cron`");
     let problem = "is required for `type: cron`: for example, `cron: { schedule: \"30 3 * * *\" }`";
     found.check(spec.cron.is_some() || !is_cron, "cron", problem);
     if let Some(job) = spec.job.as_ref().filter(|_| is_job) {
         check_job(found, job, spec.replicas);
     }
+
     if let Some(cron) = &spec.cron {
         found.check(
             spec.job.as_ref().is_none_or(|job| job.ttl_after_finished.is_none()),
@@ -34,6 +36,7 @@ pub(super) fn check_kind(found: &mut Violations<'_>, spec: &WorkloadSpec) {
         );
         found.check_duration("cron.startingDeadline", cron.starting_deadline, SECOND..=30 * DAY);
     }
+
     let problem = "is not allowed for a daemon, which runs one task on each eligible node";
     found.check(spec.kind != WorkloadKind::Daemon || spec.replicas == 1, "replicas", problem);
     check_disruptions(found, spec);
@@ -42,6 +45,7 @@ pub(super) fn check_kind(found: &mut Violations<'_>, spec: &WorkloadSpec) {
 fn check_job(found: &mut Violations<'_>, job: &JobPolicy, replicas: u32) {
     found.check_range("job.completions", job.completions, 1..=REPLICAS_MAX);
     found.check_range("job.parallelism", job.parallelism, 1..=REPLICAS_MAX);
+
     // Once defaults are filled in, `replicas` equals `completions`.
     let problem = "is not allowed for a job: use `job: { completions: ... }` instead";
     found.check(replicas == 1 || replicas == job.completions, "replicas", problem);
@@ -91,9 +95,11 @@ mod tests {
             "kind": kind, "replicas": 1, "template": {"containers": [{"name": "main", "image": "busybox:1"}]},
         });
         spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+
         let spec: WorkloadSpec = serde_json::from_value(spec).unwrap();
         let mut found = violations("x", &Labels::new(), &spec);
         found.extend(schedule_violations(&spec));
+
         found.into_iter().map(|violation| violation.field).collect()
     }
 

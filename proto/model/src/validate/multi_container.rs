@@ -22,11 +22,13 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
             all.len()
         ),
     );
+
     found.check(
         all.iter().any(|container| !container.is_init),
         field,
         "must have at least one container",
     );
+
     for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX) {
         let found = &mut found.within(template.container_path(i));
         check_dependencies(found, template, i);
@@ -37,6 +39,7 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         if all.len() == 1 {
             continue;
         }
+
         let problem = format_args!(
             "must be at most {CONTAINER_NAME_MAX} characters in a multi-container task"
         );
@@ -44,6 +47,7 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         if container.is_init {
             check_init(found, container);
         }
+
         for earlier in all[..i].iter() {
             check_pair(found, container, earlier);
         }
@@ -96,6 +100,7 @@ fn check_dependencies(found: &mut Violations<'_>, template: &Template, index: us
             }
             Some(_) => continue,
         };
+
         found.add(format!("dependsOn[{i}]"), problem);
     }
 }
@@ -128,6 +133,7 @@ fn check_pair(found: &mut Violations<'_>, container: &Container, earlier: &Conta
         let is_free = port.publish.is_none() || theirs.all(|theirs| theirs.publish != port.publish);
         found.check(is_free, format_args!("ports[{i}].publish"), problem);
     }
+
     let settings =
         |v: &VolumeMount| (v.size, v.reserve, v.replicas, v.replication_interval, v.max_lag);
     for (i, volume) in container.volumes.iter().enumerate() {
@@ -168,25 +174,30 @@ mod tests {
             |size: &str| json!({"volumes": [{"name": "data", "mountPath": "/data", "size": size}]});
         check(json!({"isInit": true}), json!({}), &[]);
         check(json!({"isInit": true}), json!({"isInit": true}), &["containers"]);
+
         check(
             json!({"isInit": true, "ports": [{"port": 80}]}),
             json!({}),
             &["initContainers[0].ports"],
         );
+
         check(json!({}), json!({"name": "one"}), &["containers[1].name"]);
         check(json!({"dependsOn": ["two"]}), json!({}), &[]);
         check(json!({"dependsOn": ["db"]}), json!({}), &["containers[0].dependsOn[0]"]);
         check(json!({}), json!({"dependsOn": ["one"]}), &["containers[1].dependsOn[0]"]);
         check(json!({}), json!({"dependsOn": ["two"]}), &["containers[1].dependsOn[0]"]);
+
         check(
             json!({"isInit": true}),
             json!({"dependsOn": ["one"]}),
             &["containers[0].dependsOn[0]"],
         );
+
         check(port(80, 8080), port(81, 8081), &[]);
         check(port(80, 8080), port(80, 8081), &["containers[1].ports[0].port"]);
         check(port(80, 8080), port(81, 8080), &["containers[1].ports[0].publish"]);
         check(volume("1Gi"), volume("1Gi"), &[]);
+
         check(volume("1Gi"), volume("2Gi"), &["containers[1].volumes[0]"]);
     }
 }

@@ -17,6 +17,7 @@ pub(super) fn check_placement(found: &mut Violations<'_>, name: &str, spec: &Wor
     let template = &spec.template;
     check_affinity(&mut found.within("template.affinity"), name, &template.affinity);
     check_keys(&mut found.within("template"), template);
+
     // Skip oversized lists and selectors: they are rejected anyway, and would be slow to compare.
     let required =
         template.affinity.nodes.iter().take(RULES_MAX).filter_map(|rule| rule.require.as_ref());
@@ -27,12 +28,14 @@ pub(super) fn check_placement(found: &mut Violations<'_>, name: &str, spec: &Wor
         );
         found.add("template.affinity.nodes", problem);
     }
+
     if spec.kind == WorkloadKind::Daemon {
         let problem =
             "a daemon runs one task on each eligible node, so only node label rules are allowed";
         found.check(!template.affinity.names_workloads(), "template.affinity", problem);
         found.check(template.topology_spread.is_empty(), "template.topologySpread", problem);
     }
+
     found.check_duration("lease", spec.lease.unwrap_or_default(), Duration::ZERO..=DAY);
     if let Some(autoscaling) = &spec.autoscaling {
         found.check(
@@ -52,6 +55,7 @@ fn check_affinity(found: &mut Violations<'_>, name: &str, affinity: &Affinity) {
         let fits = rule.require.iter().chain(&rule.prefer).all(is_short);
         found.check(fits, &field, format_args!("is longer than {SELECTOR_BYTES_MAX} bytes"));
     }
+
     for partner in &affinity.with {
         found.check(
             !affinity.away_from.contains(partner),
@@ -73,12 +77,14 @@ fn check_keys(found: &mut Violations<'_>, template: &Template) {
         ("tolerations", template.tolerations.iter().collect()),
         ("countedResources", template.counted_resources.keys().collect()),
     ];
+
     let Affinity { nodes, with, away_from } = &template.affinity;
     let lengths = keys.iter().map(|(field, keys)| (*field, keys.len()));
     for (field, length) in lengths.chain([("affinity", nodes.len() + with.len() + away_from.len())])
     {
         found.check(length <= RULES_MAX, field, format_args!("has more than {RULES_MAX} entries"));
     }
+
     for (field, keys) in &keys {
         for (i, key) in keys.iter().enumerate().take(RULES_MAX) {
             let problem =
@@ -93,10 +99,12 @@ fn check_autoscaling(found: &mut Violations<'_>, autoscaling: &Autoscaling) {
     let Autoscaling { min_replicas, max_replicas, target_cpu, scale_down_delay } = *autoscaling;
     let problem = "must be at least 1: without a task there is no usage to scale on";
     found.check(min_replicas >= 1, "minReplicas", problem);
+
     let problem = format_args!("{min_replicas} exceeds maxReplicas ({max_replicas})");
     found.check(min_replicas <= max_replicas, "minReplicas", problem);
     let problem = format_args!("{max_replicas} exceeds the maximum of {REPLICAS_MAX}");
     found.check(max_replicas <= REPLICAS_MAX, "maxReplicas", problem);
+
     let problem = "must be greater than 0: set the target CPU usage per task, such as 500m";
     found.check(target_cpu.0 > 0, "targetCpu", problem);
     found.check_duration("scaleDownDelay", scale_down_delay, Duration::ZERO..=DAY);
@@ -145,17 +153,20 @@ mod tests {
         ] {
             check(&json!({}), &template, &format!("spec.template.{expected}"));
         }
+
         let scaling = |min: u32| json!({"minReplicas": min, "maxReplicas": 2, "targetCpu": "1"});
         check(
             &json!({"autoscaling": scaling(3)}),
             &json!({}),
             "spec.autoscaling.minReplicas: 3 exceeds",
         );
+
         check(
             &json!({"autoscaling": scaling(1), "kind": "job"}),
             &json!({}),
             "spec.autoscaling: is only",
         );
+
         check(
             &json!({"kind": "daemon"}),
             &json!({"affinity": {"with": ["db"]}}),

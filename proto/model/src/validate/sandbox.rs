@@ -51,18 +51,21 @@ pub(super) fn check_sandbox(found: &mut Violations<'_>, container: &Container) {
     if let Some(count) = container.ulimits.nofile {
         found.check_range("ulimits.nofile", count, OPEN_FILES);
     }
+
     check_size(found, "shmSize", container.shm_size);
     found.check(
         !(container.systemd && container.init),
         "init",
         "can't be set with `systemd`, which must be PID 1",
     );
+
     let is_root = |user: &String| matches!(user.split(':').next(), Some("0" | "root"));
     found.check(
         !container.systemd || container.user.iter().all(is_root),
         "user",
         "must be root with `systemd`",
     );
+
     check_io(found, container);
     check_tmpfs(found, container);
     check_capabilities(
@@ -82,6 +85,7 @@ fn check_io(found: &mut Violations<'_>, container: &Container) {
             problem,
         );
     }
+
     for (field, rate) in [("readIops", io.read_iops), ("writeIops", io.write_iops)] {
         let problem = format_args!("is too low: use at least {IOPS_MIN}, or omit it for no limit");
         found.check(
@@ -90,6 +94,7 @@ fn check_io(found: &mut Violations<'_>, container: &Container) {
             problem,
         );
     }
+
     let problem =
         "applies only to volumes, and this container has none: add a volume, or remove the limit";
     found.check(crate::is_default(&io) || !container.volumes.is_empty(), "ioLimits", problem);
@@ -107,6 +112,7 @@ fn check_tmpfs(found: &mut Violations<'_>, container: &Container) {
         "tmpfs",
         format_args!("has more than {TMPFS_MAX} entries"),
     );
+
     let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
     let mut taken: Vec<_> =
         volumes.chain(container.host_paths.iter().map(|host| &host.mount_path)).collect();
@@ -124,6 +130,7 @@ fn check_tmpfs(found: &mut Violations<'_>, container: &Container) {
         } else {
             found.check_mount_path("mountPath", dir);
         }
+
         check_size(found, "size", tmpfs.size);
         taken.push(dir);
     }
@@ -136,6 +143,7 @@ fn check_capabilities(found: &mut Violations<'_>, security: &SecurityContext) {
             .find(|(names, _)| contains_capability(names, name))
             .map(|(_, why)| why)
     };
+
     let unknown = |name: &str| {
         format!("unknown capability {name:?}: use a name from capabilities(7), such as NET_RAW")
     };
@@ -144,12 +152,14 @@ fn check_capabilities(found: &mut Violations<'_>, security: &SecurityContext) {
             || unknown(name),
             |why| format!("capability {name} is not allowed: {why}"),
         );
+
         found.check(
             contains_capability(ALLOWED_CAPABILITIES, name),
             format_args!("add[{i}]"),
             problem,
         );
     }
+
     for (i, name) in security.capabilities.drop.iter().enumerate() {
         let is_known = contains_capability(ALLOWED_CAPABILITIES, name) || refusal(name).is_some();
         found.check(is_known, format_args!("drop[{i}]"), unknown(name));

@@ -39,6 +39,7 @@ fn check_secret(found: &mut Violations<'_>, id: &SecretId, entries: &SecretEntri
             found.check(is_host, "metadata.name", problem);
         }
     }
+
     // An invalid key is often a misplaced secret value, so the message doesn't echo it.
     found.check(entries.keys().all(|key| is_key(key)), "data", KEY_RULE);
     found.check(
@@ -46,6 +47,7 @@ fn check_secret(found: &mut Violations<'_>, id: &SecretId, entries: &SecretEntri
         "data",
         format_args!("has more than {SECRET_KEYS_MAX} keys"),
     );
+
     let bytes: usize = entries.values().map(Vec::len).sum();
     let problem = format_args!(
         "is larger than {} KiB: put large files into an image or a volume",
@@ -64,15 +66,18 @@ pub(super) fn check_sources(found: &mut Violations<'_>, container: &Container) {
             &field,
             "must be NAME/KEY, because a variable holds a single value",
         );
+
         found.check(
             variable.value.is_empty(),
             &field,
             "cannot be combined with `value`: remove one of them",
         );
     }
+
     let problem =
         format_args!("has more than {FILES_MAX} entries: mount several keys as one directory");
     found.check(container.files.len() <= FILES_MAX, "files", problem);
+
     for (i, file) in container.files.iter().enumerate().take(FILES_MAX) {
         let found = &mut found.within(format_args!("files[{i}]"));
         check_source(found, &file.source.id.kind.to_string(), &file.source);
@@ -81,6 +86,7 @@ pub(super) fn check_sources(found: &mut Violations<'_>, container: &Container) {
         {
             found.add("path", problem);
         }
+
         found.check(file.mode <= 0o777, "mode", "must be between \"0000\" and \"0777\"");
         found.check(
             file.uid.max(file.gid) <= 65_535,
@@ -110,11 +116,13 @@ fn check_source(found: &mut Violations<'_>, field: &str, source: &SecretRef) {
         field,
         "containers cannot use registry credentials",
     );
+
     found.check(
         is_full_name(&source.id.name),
         field,
         format_args!("{:?}: {NAME_RULE}", source.id.name),
     );
+
     found.check(source.key.as_deref().is_none_or(is_key), field, KEY_RULE);
 }
 

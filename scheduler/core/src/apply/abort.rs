@@ -21,6 +21,7 @@ pub(super) fn abort_undecided(
     if members.is_empty() || !members.iter().all(Migration::is_undecided) {
         return false;
     }
+
     for member in members {
         let failure = if member.id == id {
             failure.to_owned()
@@ -29,6 +30,7 @@ pub(super) fn abort_undecided(
         };
         abort_one(state, member, result, failure);
     }
+
     true
 }
 
@@ -41,6 +43,7 @@ fn abort_one(
     if !migration.advance(MigrationPhase::Aborted, state.clock_ms()) {
         return;
     }
+
     state.count_migration(&migration, result);
     let id = migration.id;
     let task = migration.task.clone();
@@ -49,6 +52,7 @@ fn abort_one(
     state.warn(&task, "MigrationAborted", format!("{id} was aborted: {reason}"));
     migration.failure = Some(failure);
     volume_bases::release(state, &migration);
+
     // Write the migration first: its reservation is looked up through the task's revision.
     state.put_migration(migration);
     let now_ms = state.clock_ms();
@@ -58,6 +62,7 @@ fn abort_one(
         task.migration_history.faults +=
             u32::from(matches!(result, MigrationResult::Failed | MigrationResult::TimedOut));
     });
+
     state.warn(&id, "Aborted", stays);
 }
 

@@ -132,6 +132,7 @@ fn is_exempt(op: &Op) -> bool {
             | Op::FailUpdate { .. }
             | Op::RecordEvent { .. }
     );
+
     let is_about_nodes = matches!(
         op,
         Op::Report(_)
@@ -142,6 +143,7 @@ fn is_exempt(op: &Op) -> bool {
             | Op::ChangeTrust(_)
             | Op::RecordVolumes { .. }
     );
+
     let is_recovery =
         matches!(op, Op::FailOver { .. } | Op::ForceFailover { .. } | Op::ResumeCluster { .. });
     is_planned || is_about_nodes || is_recovery

@@ -56,16 +56,19 @@ pub(super) fn adopt(state: &mut State) -> Vec<Difference> {
     adoption.adopt_nodes();
     adoption.adopt_images();
     adoption.adopt_checkpoints();
+
     let claims = adoption.choose_claims();
     let claims = adoption.adopt_workloads(claims);
     adoption.adopt_tasks(&claims);
     adoption.adopt_migrations();
     adoption.adopt_volumes(&claims);
     adoption.settle_workloads(&claims);
+
     let Adoption { new, mut differences, .. } = adoption;
     state.replace_tables(new);
     differences.sort();
     differences.dedup();
+
     differences
 }
 
@@ -83,6 +86,7 @@ impl State {
                 }
                 VolumeAction::Discard | VolumeAction::Retain | VolumeAction::Base => None,
             });
+
             peers
                 .keys()
                 .chain(migrations.values().map(|migration| &migration.peer))
@@ -102,12 +106,14 @@ impl<'a> Adoption<'a> {
         let is_ahead = |one: &Assignment| {
             one.node.is_some() && old.identity().check_contains(one.position.as_ref()).is_err()
         };
+
         let mut ahead: Vec<_> = reports
             .iter()
             .map(|(node, one)| (*node, *one))
             .filter(|(_, one)| is_ahead(one))
             .collect();
         ahead.sort_by_key(|(_, one)| std::cmp::Reverse(rank(one)));
+
         let ahead_nodes = ahead.iter().map(|(node, _)| *node).collect();
         let service_ips =
             old.workloads().values().filter_map(|workload| workload.service_ip).collect();
@@ -148,6 +154,7 @@ impl<'a> Adoption<'a> {
             if let Some(change) = describe_node(self.old.node(name), &node) {
                 self.note(&object, change);
             }
+
             self.new.sessions.entry(name.clone()).or_insert(self.new.applied);
             self.new.nodes.insert(name.clone(), node);
         }
@@ -163,6 +170,7 @@ impl<'a> Adoption<'a> {
                 self.new.nodes.values().any(|other| other.overlay_ip == settings.overlay_ip);
             (!is_taken && self.new.addresses.claim(settings.overlay_ip)).then_some(())?;
         }
+
         let new = || Node::new(name.clone(), report.info.clone(), settings.overlay_ip, now_ms);
         let base = known.cloned().unwrap_or_else(new);
         let mut node = Node {
@@ -185,6 +193,7 @@ impl<'a> Adoption<'a> {
         };
         node.info.boot_id = settings.boot_id;
         node.relabel();
+
         Some(node)
     }
 }

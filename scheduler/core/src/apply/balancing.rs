@@ -22,11 +22,13 @@ pub(super) fn configure(
         eagerness: eagerness.unwrap_or(old.eagerness),
         quiet_hours: quiet_hours.map_or(old.quiet_hours.as_ref(), <[_]>::first).cloned(),
     };
+
     let range = BalancerSettings::EAGERNESS;
     if !range.contains(&new.eagerness) {
         let problem = format!("must be between {} and {}", range.start(), range.end());
         return Err(Refusal::invalid("eagerness", problem));
     }
+
     if new != *old {
         let quiet = new.quiet_hours.as_ref().map_or("none".into(), ToString::to_string);
         let message =
@@ -34,6 +36,7 @@ pub(super) fn configure(
         state.info(&"cluster/balancer".to_owned(), "Configured", message);
         state.set_balancer(new);
     }
+
     Ok(Reply::Done)
 }
 
@@ -51,22 +54,26 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
         });
         runs && priority(id) < priority(pending)
     };
+
     let needs_room =
         |task| state.is_waiting(task) || state.node_of(task).is_some_and(|node| node.draining);
     if !(state.task(pending).is_some_and(needs_room) && victims.iter().all(is_preemptible)) {
         return Err(stale(format!("{pending} needs capacity on {node}")));
     }
+
     let mode = state.balancer().mode;
     let why = if mode.migrates() {
         "no migration could free enough capacity".into()
     } else {
         format!("the balancer doesn't migrate tasks in mode `{mode}`")
     };
+
     for victim in victims {
         let message = format!("preempted by higher-priority task {pending} on {node}; {why}");
         state.warn(victim, "Preempted", message);
         tasks::stop(state, victim)?;
     }
+
     state.edit_task(pending, |task| task.nominated_node = Some(node.clone()));
     Ok(Reply::Done)
 }

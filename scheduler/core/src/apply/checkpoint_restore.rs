@@ -51,6 +51,7 @@ fn restore_in_place(
     if task.desired == DesiredState::Run && !state.is_vacant(task) {
         tasks::stop(state, id)?;
     }
+
     state.edit_task(id, |task| {
         task.restore = Some(name.clone());
         if task.suspended.take().is_some() {
@@ -59,6 +60,7 @@ fn restore_in_place(
         }
     });
     state.info(id, "Restoring", format!("from checkpoint {name}"));
+
     Ok(Reply::Task { task: id.clone() })
 }
 
@@ -92,10 +94,12 @@ fn check_original_task(
     if !found.wants(id.slot) || state.task(id).is_none() {
         return Err(no_place(format!("workload {workload} has no such task; scale it up")));
     }
+
     let now = state.template(workload, found.revision);
     if now.is_some_and(|now| subject.spec.template.can_update_in_place(now)) {
         return Ok(());
     }
+
     let now = now.map(|now| &now.container().image);
     let then = &subject.spec.template.container().image;
     let called = image::name(then);
@@ -121,13 +125,16 @@ fn restore_as(
     if state.workload(workload).is_some() {
         return Err(Refusal::WorkloadExists { name: workload.clone() });
     }
+
     let mut spec = workloads::with_default_limits(state, workload, single_task_spec(subject.spec));
     network::unpublish_taken_ports(state, workload, &mut spec.template);
     workloads::check_new(state, workload, &subject.labels, &spec)?;
+
     let ip = tasks::allocate_ip(state)?;
     workloads::put_new(state, workload, &subject.labels, &spec);
     let id = TaskId { workload: workload.clone(), slot: 0 };
     tasks::put_new(state, id.clone(), 1, ip, Some(name.clone()));
+
     let message = format!("from checkpoint {name} of {}", subject.task);
     state.info(&id, "Restoring", message);
     Ok(Reply::Task { task: id })
@@ -140,6 +147,7 @@ fn single_task_spec(spec: WorkloadSpec) -> WorkloadSpec {
         WorkloadKind::Job | WorkloadKind::Cron => WorkloadKind::Job,
     };
     let job = spec.job.map(|job| JobPolicy { completions: 1, ..job });
+
     // The original keeps what leads clients to it.
     WorkloadSpec {
         kind,

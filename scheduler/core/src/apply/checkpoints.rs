@@ -38,6 +38,7 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
         }
         None => generate_name(state, &request.task),
     };
+
     let task = state.require_task(&request.task)?;
     let unknown = || Refusal::UnknownTask { task: request.task.clone() };
     let subject = subject(state, task, request.base.as_ref()).ok_or_else(unknown)?;
@@ -45,6 +46,7 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
     let params = begin.params;
     let freeze_timeout_ms = params.freeze_timeout_ms(params.on_timeout == OnTimeout::Force);
     let message = format!("{} on {}", task.id, begin.node);
+
     let checkpoint = Checkpoint {
         name: name.clone(),
         subject,
@@ -72,6 +74,7 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
         state.put_checkpoint(checkpoint);
         state.info(&name, "Taking", message);
     }
+
     Ok(Reply::Checkpoint { name })
 }
 
@@ -90,12 +93,14 @@ fn generate_name(state: &State, task: &TaskId) -> CheckpointName {
         let end = format!("-{number}");
         let mut begin = task.short();
         begin.truncate(NAME_MAX - end.len());
+
         if let Ok(name) =
             format!("{}{end}.{}", begin.trim_end_matches('-'), task.namespace()).parse()
             && state.checkpoint(&name).is_none()
         {
             return name;
         }
+
         // A user has already taken this name.
         number += 1;
     }
@@ -148,6 +153,7 @@ fn complete(
     let task = checkpoint.subject.task.clone();
     let node = checkpoint.node.clone();
     let leave_running = checkpoint.leave_running;
+
     state.put_checkpoint(Checkpoint {
         phase: CheckpointPhase::Ready,
         file: Some(file.clone()),
@@ -155,6 +161,7 @@ fn complete(
         holders: BTreeSet::from([node.clone()]),
         ..checkpoint
     });
+
     state.info(&name, "Ready", format!("{task} on {node}, {} bytes", file.size_bytes));
     if !leave_running {
         state.edit_task(&task, |task| {
@@ -180,9 +187,11 @@ fn remove_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName)
     if !checkpoint.holders.remove(node) {
         return;
     }
+
     let name = checkpoint.name.clone();
     let nobody = checkpoint.holders.is_empty();
     state.put_checkpoint(checkpoint);
+
     if nobody {
         state.warn(
             &name,
@@ -253,13 +262,16 @@ fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
     let failure = Some(failure.to_owned());
     state.put_checkpoint(Checkpoint { phase: CheckpointPhase::Failed, failure, ..checkpoint });
     state.warn(&name, "Failed", message);
+
     let attempts = last_attempts(state, &workload);
     let mut failed = failed(state, &workload);
     failed.retain(|name| !attempts.contains(name));
+
     let surplus = failed.len().saturating_sub(FAILED_CHECKPOINTS_KEPT);
     for name in failed.iter().take(surplus) {
         state.remove_checkpoint(name);
     }
+
     collect_garbage(state);
 }
 
@@ -331,10 +343,12 @@ pub(super) fn delete(state: &mut State, name: &CheckpointName) -> OpResult {
     if let Some(task) = restored {
         return Err(Refusal::CheckpointInUse { name: name.clone(), task: task.id.clone() });
     }
+
     let message = format!("deleted checkpoint of task {}", checkpoint.subject.task);
     state.put_checkpoint(Checkpoint { deleted: true, ..checkpoint });
     collect_garbage(state);
     state.info(name, "Deleted", message);
+
     Ok(Reply::Done)
 }
 
@@ -347,6 +361,7 @@ fn collect_garbage(state: &mut State) {
         // Stop at the first base already seen: the rest of its chain has been seen too.
         chain(state, checkpoint).skip(1).take_while(|base| bases.insert(&base.name)).for_each(drop);
     }
+
     let deleted = state.checkpoints().values().filter(|c| c.deleted && !bases.contains(&c.name));
     let names: Vec<CheckpointName> = deleted.map(|c| c.name.clone()).collect();
     for name in names.iter() {
@@ -362,6 +377,7 @@ pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResu
     let name = check_name_unused(state, name)?;
     let message =
         format!("checkpoint of {} imported on {node}, {} bytes", subject.task, file.size_bytes);
+
     let subject = CheckpointSubject {
         task: TaskId {
             workload: subject.task.workload.in_namespace(name.namespace()),
@@ -372,6 +388,7 @@ pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResu
         ..*subject.clone()
     };
     let stored = checkpoint_of_file(&name, subject, node, file);
+
     state.put_checkpoint(Checkpoint {
         created_ms: state.clock_ms(),
         stats: *stats,
@@ -379,6 +396,7 @@ pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResu
         ..stored
     });
     state.info(&name, "Imported", message);
+
     Ok(Reply::Checkpoint { name })
 }
 

@@ -27,9 +27,11 @@ pub(super) fn choose_witnesses(state: &mut State, members: &BTreeSet<NodeName>) 
     if members.is_empty() || !known || state.witnesses().is_full() {
         return Err(stale("the proposed witness set is valid".into()));
     }
+
     let entry = state.applied();
     let members = members.clone();
     state.edit_witnesses(|witness_sets| witness_sets.choose(entry, members));
+
     Ok(Reply::Done)
 }
 

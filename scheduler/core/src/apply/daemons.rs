@@ -35,6 +35,7 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
     if workload.spec.kind != WorkloadKind::Daemon {
         return BTreeMap::new();
     }
+
     let template = &workload.spec.template;
     let fits = |node: &Node| {
         !node.deleting
@@ -42,10 +43,12 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
                 .and(check_affinity(&template.affinity, node))
                 .is_ok()
     };
+
     // Taints only keep new tasks away: a daemon task can't migrate, and taints don't evict.
     let admits = |node: &&Node| fits(node) && check_taints(&template.tolerations, node).is_ok();
     let mut slots = workload.daemon_slots.clone();
     slots.retain(|_, name| state.node(name).is_some_and(fits));
+
     // First the nodes that already have a task of the workload: they may have been ineligible for a
     // while.
     for find in [existing_slot, free_slot] {
@@ -57,6 +60,7 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
             }
         }
     }
+
     slots
 }
 

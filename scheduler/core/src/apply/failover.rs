@@ -87,6 +87,7 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
             false => recover_volumes(state, &volumes[0].id.task, state.clock_ms()),
         }
     }
+
     let is_concerned = |volume: &&Volume| {
         volume.copy_on(node).is_some() || volume.destination.as_ref() == Some(node)
     };
@@ -114,12 +115,14 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     let Some(complete) = group.complete_replica().cloned() else {
         return detach_with_warning(state, volumes);
     };
+
     let missing = if complete.in_sync {
         "no writes were lost".to_owned()
     } else {
         let lag = humantime::format_duration(VolumeGroup::lag(&complete, ended_ms));
         format!("the last {lag} of writes are missing")
     };
+
     let promoted: Vec<Volume> =
         volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
     let without_promoted = |mut volume: Volume| {
@@ -127,6 +130,7 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
         volume
     };
     let kept = detach(state, volumes.into_iter().map(without_promoted).collect());
+
     for (volume, kept) in promoted.into_iter().zip(kept) {
         let message = format!(
             "failed over to the replica on {}: {missing}; the data on {lost} is kept as volume \
@@ -146,6 +150,7 @@ fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
     let retired_replica = None;
     let replication_error = None;
     let destination = None;
+
     Some(Volume {
         node,
         dir,
@@ -167,6 +172,7 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     if !is_there || !group.is_idle() || !group.must_leave() {
         return Err(stale(format!("volume {id} is ready to leave its node")));
     }
+
     let is_replicated = group.policy().is_some();
     for mut volume in group.to_vec() {
         let Some(VolumeReplica { node, dir, .. }) = volume.replica.take() else { continue };
@@ -178,6 +184,7 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
         volume.destination = None;
         state.put_volume(volume);
     }
+
     Ok(Reply::Done)
 }
 
@@ -243,12 +250,14 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> O
                 id.task
             ));
         }
+
         if !state.is_ready(&group.first().node) {
             return Err(Refusal::VolumeNodeLost {
                 id: id.clone(),
                 node: group.first().node.clone(),
             });
         }
+
         if !node.is_schedulable() || !group.fits(node) {
             return refuse(format!(
                 "can't be moved to {to}: the node is lost, cordoned or has insufficient disk \
@@ -256,6 +265,7 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> O
             ));
         }
     }
+
     for volume in group.to_vec() {
         let volume =
             if destination.is_some() { require_fresh_snapshot(state, volume) } else { volume };
@@ -265,5 +275,6 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> O
             ..volume
         });
     }
+
     Ok(Reply::Done)
 }

@@ -31,6 +31,7 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
     if matches!(op, Op::IfMatch { .. } | Op::Transaction { .. }) {
         return op.nested().iter().try_for_each(|step| check_allows(state, step));
     }
+
     let is_harmless = users::is_about_user(op)
         || matches!(
             op,
@@ -43,6 +44,7 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
                 | Op::TakeSnapshot
                 | Op::Compare { .. }
         );
+
     if is_harmless || state.identity().hold().is_none() {
         Ok(())
     } else {
@@ -55,10 +57,12 @@ pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> Op
     else {
         return Err(stale(format!("{node} is ahead of the log")));
     };
+
     let now_ms = state.clock_ms();
     state.identity_mut().put_on_hold(node.clone(), seen, now_ms);
     let message = format!("{mismatch}; the cluster is on hold");
     state.warn(node, "AheadOfLog", message);
+
     Ok(Reply::Done)
 }
 
@@ -84,16 +88,19 @@ pub(super) fn record(state: &mut State, node: &NodeName, report: &HeldNode) -> O
         Err(LogMismatch::Behind { seen }) => Some(seen),
         Err(mismatch) => return Err(Refusal::invalid("assignment", mismatch.to_string())),
     };
+
     let report = HeldNode { info: state.trust().limit(node, &report.info)?, ..report.clone() };
     let index = state.applied();
     let hold = state.identity_mut().hold_mut().ok_or(Refusal::ClusterNotOnHold)?;
     *hold.report_counts.entry(node.clone()).or_default() += 1;
     hold.etag = index;
     hold.reports.insert(node.clone(), Arc::new(report));
+
     // The log position of a node that has rebooted may be ahead of its assignment.
     if let Some(seen) = LogPosition::latest([ahead, hold.nodes.get(node).copied()]) {
         hold.nodes.insert(node.clone(), seen);
     }
+
     Ok(Reply::Done)
 }
 
@@ -106,6 +113,7 @@ pub(super) fn resume(
     if expected.is_some_and(|expected| expected != etag) {
         return Err(Refusal::ReportsChanged);
     }
+
     let missing_nodes = state.missing_nodes();
     if !missing_nodes.is_empty() && !ignore_missing_nodes {
         let named: Vec<&str> =
@@ -113,6 +121,7 @@ pub(super) fn resume(
         let more = if named.len() < missing_nodes.len() { " and others" } else { "" };
         return Err(Refusal::NodesMissing { nodes: named.join(", ") + more });
     }
+
     // Adoption reopens those that a node has seen committed.
     abort_where(
         state,
@@ -120,17 +129,20 @@ pub(super) fn resume(
         "the cluster was resumed from an old log",
         |_| true,
     );
+
     let differences = adopt(state);
     state.identity_mut().resume(ignore_missing_nodes);
     state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);
     for node in &missing_nodes {
         super::nodes::set_off(state, node);
     }
+
     daemons::reassign_slots(state);
     super::maintenance::pause_after_hold(state);
     for Difference { object, change } in &differences {
         state.warn(object, "Adopted", change);
     }
+
     Ok(Reply::Resumed { differences, missing_nodes, etag })
 }
 

@@ -45,6 +45,7 @@ pub(super) fn delete(state: &mut State, reference: &str) -> OpResult {
     if let Some(user) = state.user_of(image) {
         return Err(Refusal::ImageInUse { reference: reference.into(), user });
     }
+
     untag(state, reference);
     state.info(&format!("image/{reference}"), "Deleted", "image is being removed from all nodes");
     Ok(Reply::Done)

@@ -31,10 +31,12 @@ pub(super) fn put_run(state: &mut State, mut workload: Workload) {
         last.ended_ms = Some(started_ms);
         last.failure = Some(TaskFailure { task: first, reason, last_logs: String::new() });
     }
+
     workload.runs.insert(workload.revision, JobRun { started_ms, ended_ms: None, failure: None });
     while workload.runs.len() > RUNS_KEPT {
         workload.runs.pop_first();
     }
+
     state.put_workload(workload);
 }
 
@@ -75,11 +77,13 @@ pub(super) fn finish_run(
     if workload.revision != revision || !workload.has_active_run() || workload.deleting {
         return Err(stale(format!("run {revision} of {name} is active")));
     }
+
     let now_ms = state.clock_ms();
     if let Some(run) = workload.runs.get_mut(&revision) {
         run.ended_ms = Some(now_ms);
         run.failure = failure.cloned();
     }
+
     state.put_workload(workload);
     match failure {
         None => state.info(name, "Succeeded", format!("run {revision}")),
@@ -88,5 +92,6 @@ pub(super) fn finish_run(
             state.warn(name, "RunFailed", message);
         }
     }
+
     Ok(Reply::Done)
 }

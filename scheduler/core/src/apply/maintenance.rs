@@ -22,6 +22,7 @@ pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult 
             .filter(|open| open.attempt == attempt && open.phase == MaintenancePhase::Running);
         current.ok_or_else(|| stale("the maintenance is running, at the same step".into()))
     };
+
     let now_ms = state.clock_ms();
     let next = match change {
         MaintenanceChange::Start { .. } if open.is_ok() => {
@@ -40,6 +41,7 @@ pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult 
         MaintenanceChange::Fail { attempt, message } => fail(state, running(*attempt)?, message),
     };
     state.set_maintenance(next);
+
     Ok(Reply::Done)
 }
 
@@ -59,9 +61,11 @@ fn start(
     for node in nodes.iter() {
         state.require_node(node).map(drop)?;
     }
+
     if nodes.is_empty() {
         return Err(refusal("no node is selected"));
     }
+
     state.info(&object(), "MaintenanceStarted", format!("nodes: {}", nodes.len()));
     let maintenance = Maintenance {
         spec: spec.clone(),
@@ -78,6 +82,7 @@ fn start(
         was_cordoned: false,
         drained: BTreeSet::new(),
     };
+
     Ok(begin(state, maintenance, MaintenanceStep::Waiting))
 }
 
@@ -95,10 +100,12 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     if open.phase == MaintenancePhase::Running {
         return Ok(open);
     }
+
     let has_failed = open.phase == MaintenancePhase::Failed;
     let step = open.step;
     let attempt = open.attempt;
     let is_drained = |node: &NodeName| state.node(node).is_none_or(|node| node.draining);
+
     // Somebody has uncordoned the node, so it may have tasks again.
     let starts_over = open.current().is_some_and(|node| !is_drained(node))
         && !matches!(step, MaintenanceStep::Recovering | MaintenanceStep::Returning);
@@ -106,6 +113,7 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
         let now_ms = state.clock_ms();
         state.edit_node(node, |node| node.draining_since_ms = now_ms);
     }
+
     state.info(&object(), "MaintenanceResumed", "resumed by a user");
     let resumed = begin(
         state,
@@ -124,6 +132,7 @@ fn cancel(state: &mut State, open: Maintenance) -> Maintenance {
     if is_untouched {
         release(state, &open);
     }
+
     state.info(&object(), "MaintenanceCanceled", format!("nodes left: {}", open.pending.len()));
     let stays = open.current().filter(|node| state.node(node).is_some_and(|node| node.cordoned));
     let message = stays.map(|node| {
@@ -138,6 +147,7 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
         let note = if running.was_cordoned { "; it stays cordoned, as it was before" } else { "" };
         state.info(&name, "Maintained", format!("the node's maintenance is complete{note}"));
         running.pending.remove(&name);
+
         if running.pending.is_empty() {
             running.phase = MaintenancePhase::Completed;
             state.info(
@@ -146,8 +156,10 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
                 format!("nodes: {}", running.nodes.len()),
             );
         }
+
         return Ok(begin(state, running, MaintenanceStep::Waiting));
     };
+
     match step {
         MaintenanceStep::Draining => {
             running.was_cordoned = node.cordoned;
@@ -168,6 +180,7 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
         | MaintenanceStep::Command
         | MaintenanceStep::Recovering => {}
     }
+
     Ok(begin(state, running, step))
 }
 

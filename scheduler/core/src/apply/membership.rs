@@ -19,7 +19,9 @@ pub(super) fn change(state: &mut State, change: &MembershipChange) -> OpResult {
             MembershipChange::Remove { .. } => ("Removed", "left the cluster".into()),
         };
         state.set_members(members);
+
         state.info(&format!("scheduler/{}", change.id()), reason, message);
     }
+
     Ok(Reply::Done)
 }

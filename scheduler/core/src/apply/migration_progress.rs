@@ -20,10 +20,12 @@ pub(super) fn progress(state: &mut State, node: &NodeName, report: &MigrationRep
     if side != node {
         return;
     }
+
     if migration.stats.merge(&report.stats) {
         migration.stats.bound();
         state.put_migration(migration.clone());
     }
+
     match (report.side, &report.milestone) {
         (Side::Target, Milestone::Prepared) => advance(state, migration, MigrationPhase::Prepared),
         (Side::Source, Milestone::PreCopy) => advance(state, migration, MigrationPhase::PreCopy),
@@ -96,6 +98,7 @@ fn mark_frozen(state: &mut State, migration: Migration) {
     let members = migration_group::members_of(state, id).filter(|_| frozen).unwrap_or_default();
     let longest_ms =
         members.iter().map(|m| m.params.freeze_timeout_ms(m.forced)).max().unwrap_or_default();
+
     // A group is frozen together, so the lowest limit that a user has set applies to all members.
     let limit_ms =
         members.iter().filter_map(|m| m.params.max_downtime_ms).min().unwrap_or(longest_ms);
@@ -112,6 +115,7 @@ fn mark_restored(state: &mut State, id: MigrationId) {
     if !migration.advance(MigrationPhase::Restored, state.clock_ms()) {
         return;
     }
+
     state.put_migration(migration);
     let members = migration_group::members_of(state, id).unwrap_or_default();
     if members.iter().all(|member| may_commit(state, member)) {
@@ -138,18 +142,22 @@ fn commit(state: &mut State, mut migration: Migration) {
     if !migration.advance(MigrationPhase::Committed, state.clock_ms()) {
         return;
     }
+
     let epoch = migration.epoch.next();
     let id = migration.id;
     let target = migration.target.clone();
     cancel_target_work(state, &task.id);
+
     let policy =
         state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
     super::failover::follow_task(state, &migration);
+
     let lease_ms = state.workload(&task.id.workload).map_or(0, |workload| workload.spec.lease_ms());
     state.epoch_grants_mut().assign(&task.id, epoch, policy, lease_ms);
     let message =
         format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
     state.info(&task.id, "Migrated", message);
+
     // Write the migration first: that frees the reservation that the task then takes.
     state.put_migration(migration);
     let observed = running(&task, state.clock_ms());

@@ -32,6 +32,7 @@ pub(super) fn create(
     if tasks.is_empty() {
         return Err(Refusal::invalid("tasks", "must not be empty"));
     }
+
     let mut group = None;
     let mut ids = Vec::new();
     for (task, feasible) in
@@ -45,6 +46,7 @@ pub(super) fn create(
         request(state, (id, group), &task, feasible, reason)?;
         ids.push(id);
     }
+
     Ok(Reply::Migrations { ids })
 }
 
@@ -58,6 +60,7 @@ pub(super) fn rebalance(
     if is_automatic && !state.balancer().mode.migrates() {
         return Err(stale("the balancer is on".into()));
     }
+
     let mut ids = Vec::new();
     for PlannedMigration { task, target, reason } in plan {
         let planned = MigrationRequest { target: Some(target), ..MigrationRequest::new(task) };
@@ -67,9 +70,11 @@ pub(super) fn rebalance(
             ids.push(id);
         }
     }
+
     if is_automatic && ids.is_empty() {
         return Err(stale("the planned migrations are possible".into()));
     }
+
     Ok(Reply::Migrations { ids })
 }
 
@@ -85,6 +90,7 @@ fn request(
     let reason =
         state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
     state.epoch_grants_mut().reserve(task, epoch.next());
+
     let migration = Migration {
         id,
         group,
@@ -113,6 +119,7 @@ fn request(
         task.migration_history.is_manual = is_manual;
     });
     state.info(&id, "Requested", message);
+
     Ok(())
 }
 
@@ -131,6 +138,7 @@ pub(super) fn reserve(
     if !can_start(state, &members, limit) {
         return Err(Refusal::Stale { what: format!("migration {id} is next in the queue") });
     }
+
     let now_ms = state.clock_ms();
     for mut migration in members {
         migration.advance(MigrationPhase::Reserved, now_ms);
@@ -138,6 +146,7 @@ pub(super) fn reserve(
 
         state.put_migration(migration);
     }
+
     Ok(Reply::Done)
 }
 
@@ -167,6 +176,7 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> OpResult {
     if !may_be_forced(state, &members) {
         return Err(Refusal::Stale { what: format!("{id} can be forced") });
     }
+
     let now_ms = state.clock_ms();
     for mut migration in members {
         migration.forced = true;
@@ -175,6 +185,7 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> OpResult {
         state.warn(&migration.id, "Forced", message);
         state.put_migration(migration);
     }
+
     Ok(Reply::Done)
 }
 

@@ -19,6 +19,7 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
     if !force && node.is_ready() {
         return Err(Refusal::NodeReady { node: name.clone() });
     }
+
     // Tasks with volume replicas can fail over, so they lose nothing, unless they still run.
     let loses_something = |id: &TaskId| {
         let counts =
@@ -29,6 +30,7 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
     if !force && !tasks.is_empty() {
         return Err(Refusal::NodeHasTasks { node: name.clone(), tasks });
     }
+
     let is_copied = |volume: &Volume| {
         !volume.id.is_detached() && state.can_fail_over_with_consent(&volume.id.task)
     };
@@ -37,6 +39,7 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
     if !force && !volumes.is_empty() {
         return Err(Refusal::NodeHasVolumes { node: name.clone(), volumes });
     }
+
     if !node.deleting {
         state.edit_node(name, |node| {
             node.cordoned = true;
@@ -45,6 +48,7 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
         daemons::reassign_slots(state);
         state.info(name, "Deleting", "node is marked as permanently shut down");
     }
+
     Ok(Reply::Done)
 }
 
@@ -60,9 +64,11 @@ pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
     if !state.is_removable(&node) {
         return Err(Refusal::Stale { what: format!("{name} is deleted and lost") });
     }
+
     for task in owned_tasks(state, name) {
         state.epoch_grants_mut().release(&task);
     }
+
     migration_progress::forget_node(state, name);
     images::forget_holder(state, name);
     checkpoints::forget_holder(state, &node);
@@ -70,10 +76,12 @@ pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
     state.remove_node(&node);
     trust::mark_deleted(state, name);
     daemons::reassign_slots(state);
+
     state.info(
         name,
         "Deleted",
         "node removed; a machine with the same name will register as a new node",
     );
+
     Ok(Reply::Done)
 }

@@ -27,10 +27,12 @@ pub(super) fn register(state: &mut State, name: &NodeName, info: &NodeInfo) -> O
     let info = &state.trust().limit(name, info)?;
     check_addresses(state, name, info)?;
     check_public_key(state, name, info)?;
+
     match state.node(name).cloned() {
         Some(old) => reregister(state, old, info),
         None => join(state, name, info)?,
     }
+
     daemons::reassign_slots(state);
     let session = state.start_session(name);
     Ok(Reply::Session { session })
@@ -46,6 +48,7 @@ fn check_addresses(state: &State, name: &NodeName, new: &NodeInfo) -> Result<(),
     if state.node(name).is_some_and(|own| shared(own) == [true; 2]) {
         return Ok(());
     }
+
     let mut others = state.ready_nodes().filter(|node| node.name != *name);
     let Some(owner) = others.find(|node| shared(node).contains(&true)) else { return Ok(()) };
     let NodeInfo { underlay_ip, peer_address, .. } = &owner.info;
@@ -63,6 +66,7 @@ fn check_public_key(state: &State, name: &NodeName, new: &NodeInfo) -> Result<()
     if key.is_empty() || state.node(name).is_some_and(has_it) {
         return Ok(());
     }
+
     let owner = state.nodes().values().find(|node| has_it(node));
     owner.map_or(Ok(()), |owner| {
         Err(Refusal::invalid("public_key", format!("belongs to {}", owner.name)))
@@ -75,6 +79,7 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     if booted {
         abort_of_node(state, &name, "was rebooted");
     }
+
     let came_back = old.liveness == Liveness::Lost;
     let since_ms = if came_back { state.clock_ms() } else { old.since_ms };
     let mut node = Node {
@@ -87,25 +92,30 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     };
     node.relabel();
     node.unprobed |= booted;
+
     if booted || came_back {
         // The machine may have been repaired, which its probes need time to show.
         for fault in node.faults.values_mut() {
             fault.since_ms = state.clock_ms();
         }
     }
+
     let deadline = node.drain_deadline.take_if(|_| booted);
     if node != old {
         state.put_node(node);
     }
+
     if came_back {
         state.info(&name, "Ready", "node is ready again");
         announce_isolated(state);
     }
+
     set_silent(state, &name, false);
     if booted {
         restore_after_reboot(state, &name);
         record_reboot(state, &old);
     }
+
     if deadline.is_some_and(|deadline| deadline.ends_at_boot) && !old.deleting {
         let _exists = uncordon(state, &name);
     }
@@ -190,6 +200,7 @@ fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
         &format!("{name} {failure}"),
         |m| m.target == *name || (m.source == *name && m.phase < MigrationPhase::Prepared),
     );
+
     let now_ms = state.clock_ms();
     let sending =
         state.migrations().values().filter(|m| m.source == *name && m.phase.is_transfer());
@@ -214,10 +225,12 @@ pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> OpR
         node.silent = false;
         node.since_ms = now_ms;
     });
+
     state.warn(name, "Lost", "node stopped sending heartbeats");
     abort_of_node(state, name, "is lost");
     mark_unknown(state, name);
     announce_isolated(state);
+
     Ok(Reply::Done)
 }
 
@@ -306,6 +319,7 @@ fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
             node.silent = silent;
             node.off &= silent;
         });
+
         // Watchers must see that the tasks' readiness has changed.
         state.announce_tasks_on(name);
         announce_isolated(state);
@@ -323,11 +337,13 @@ pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) 
     node.relabel();
     state.put_node(node);
     daemons::reassign_slots(state);
+
     let descriptions = changes.iter().map(|(key, value)| match value {
         Some(value) => format!("{key}={value}"),
         None => format!("{key} removed"),
     });
     state.info(name, "Labeled", descriptions.collect::<Vec<_>>().join(", "));
+
     Ok(Reply::Done)
 }
 
@@ -349,6 +365,7 @@ pub(super) fn taint(
         state.put_node(Node { taints, ..node });
         daemons::reassign_slots(state);
     }
+
     Ok(Reply::Done)
 }
 
@@ -357,6 +374,7 @@ fn keep_cordoned(state: &mut State, name: &NodeName) {
     if let Some(open) = state.open_maintenance().filter(|open| open.current() == Some(name)) {
         state.set_maintenance(Maintenance { was_cordoned: true, ..open.clone() });
     }
+
     if let Some(deadline) = state
         .node(name)
         .and_then(|node| node.drain_deadline)
@@ -390,6 +408,7 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> OpResult {
         daemons::reassign_slots(state);
         state.info(name, "Uncordoned", "node is schedulable again");
     }
+
     Ok(Reply::Done)
 }
 
@@ -408,6 +427,7 @@ fn start_draining(state: &mut State, name: &NodeName) -> OpResult {
             node.draining = true;
             node.draining_since_ms = now_ms;
         });
+
         state.info(name, "Draining", "migrating tasks off the node");
         let idle = VolumeGroup::on_node(state, name)
             .filter(|group| group.is_idle() && group.has_replicas());
@@ -415,6 +435,7 @@ fn start_draining(state: &mut State, name: &NodeName) -> OpResult {
             state.put_volume(require_fresh_snapshot(state, volume));
         }
     }
+
     Ok(Reply::Done)
 }
 
@@ -430,6 +451,7 @@ pub(super) fn drain_within(
         is_shutdown && node.drain_deadline.map_or(!node.cordoned, |earlier| earlier.ends_at_boot);
     let now_ms = state.clock_ms();
     let at_ms = now_ms.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
+
     // A node can't postpone a user's deadline.
     let earlier =
         node.drain_deadline.map(|earlier| earlier.at_ms).filter(|ms| is_shutdown && *ms > now_ms);
@@ -439,11 +461,13 @@ pub(super) fn drain_within(
     if !is_shutdown {
         keep_cordoned(state, name);
     }
+
     start_draining(state, name)?;
     state.edit_node(name, |node| {
         node.draining_since_ms = now_ms;
         node.drain_deadline = Some(DrainDeadline { at_ms, is_shutdown, ends_at_boot });
     });
+
     let why = if is_shutdown { "the machine is shutting down" } else { "the drain has a deadline" };
     state.info(
         name,
@@ -453,6 +477,7 @@ pub(super) fn drain_within(
             humantime::format_duration(Duration::from_secs(within.as_secs()))
         ),
     );
+
     Ok(Reply::Done)
 }
 
@@ -466,6 +491,7 @@ pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &Probe
         if since_ms.is_none() && state.is_relevant(probe) {
             state.warn(name, &format!("{}Failed", probe.condition()), message);
         }
+
         faults.insert(
             probe.clone(),
             NodeFault { message: message.clone(), since_ms: since_ms.unwrap_or(state.clock_ms()) },
@@ -506,10 +532,12 @@ pub(super) fn record_disk_pressure(state: &mut State, name: &NodeName, is_short:
     if state.node(name).is_none_or(|node| node.disk_pressure == is_short) {
         return;
     }
+
     state.edit_node(name, |node| node.disk_pressure = is_short);
     if !is_short {
         return state.info(name, "NoDiskPressure", "disk has enough free space again");
     }
+
     let message = format!(
         "disk is nearly full: no new tasks are scheduled on the node, and writes to thin volumes \
          may soon fail; free some space or run `clusterctl drain {name}`"
@@ -527,18 +555,22 @@ pub(super) fn record_drain_result(
     if !node.draining {
         return Err(Refusal::Stale { what: format!("{name} is being drained") });
     }
+
     let reported = node.left_by_drain.unwrap_or_default();
     for BlockedTask { task, reason } in blocked.iter().filter(|one| !reported.contains(&one.task)) {
         state.warn(task, "DrainBlocked", format!("task can't be moved off {name}: {reason}"));
     }
+
     let left: Vec<String> = blocked.iter().map(|one| one.task.to_string()).collect();
     if left.is_empty() {
         state.info(name, "Drained", "no tasks left to migrate")
     } else {
         state.warn(name, "NotDrained", format!("drain is blocked by {}", left.join(", ")))
     }
+
     state.edit_node(name, |node| {
         node.left_by_drain = Some(blocked.iter().map(|one| one.task.clone()).collect())
     });
+
     Ok(Reply::Done)
 }

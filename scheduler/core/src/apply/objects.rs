@@ -19,9 +19,11 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
             format!("secret {name} not found; create it with `clusterctl secret create {name}`");
         return Err(Refusal::invalid("spec.secret", problem));
     }
+
     if let Some(pool) = definition.spec.as_ip_pool() {
         floating_ips::check_pool(state, &definition.name, pool)?;
     }
+
     let key = definition.key();
     let definition = definition.clone();
     let (change, object) = match state.objects().get(&key) {
@@ -36,11 +38,13 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
     };
     state.put_object(object);
     state.info(&key, &format!("{change:?}"), format!("{key} was applied"));
+
     if change == WorkloadChange::Created
         && let Some(("namespace", name)) = key.split_once('/')
     {
         state.forget_history(name);
     }
+
     Ok(Reply::Object { change })
 }
 
@@ -70,12 +74,14 @@ pub(super) fn record_status(state: &mut State, update: &StatusUpdate) -> OpResul
             None => object.status.remove(name),
         };
     }
+
     state.put_object(object);
     match event {
         Some((EventLevel::Info, reason, message)) => state.info(key, reason, message),
         Some((EventLevel::Warning, reason, message)) => state.warn(key, reason, message),
         None => {}
     }
+
     Ok(Reply::Done)
 }
 
@@ -88,8 +94,10 @@ pub(super) fn delete(state: &mut State, key: &String) -> OpResult {
     if object.definition.spec.kind() == ObjectSpec::NAMESPACE {
         return namespace_deletion::delete(state, object);
     }
+
     check_change(state, &object.definition, None)?;
     state.remove_object(key);
     state.info(key, "Deleted", format!("{key} was removed"));
+
     Ok(Reply::Done)
 }

@@ -21,9 +21,11 @@ pub(super) fn set(state: &mut State, id: &TaskId, paused: bool) -> OpResult {
     if paused {
         check(state, task)?;
     }
+
     state.edit_task(id, |task| task.paused = paused);
     let reason = if paused { "Paused" } else { "Unpaused" };
     state.info(id, reason, "requested by a user");
+
     Ok(Reply::Done)
 }
 

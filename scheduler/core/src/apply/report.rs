@@ -18,28 +18,35 @@ pub(super) fn apply(state: &mut State, all: &NodeReport) -> OpResult {
     for dir in all.discarded_volumes.iter() {
         state.volume_discarded(node, dir);
     }
+
     volume_replicas::apply_reports(state, node, &all.replicas);
     for now in all.disk_pressure.iter() {
         nodes::record_disk_pressure(state, node, *now);
     }
+
     if let Some(failures) = &all.failures {
         nodes::record_faults(state, node, failures);
     }
     if all.all_checkpoints {
         checkpoints::forget_unreported(state, node, &all.checkpoints);
     }
+
     for report in all.tasks.iter() {
         observe(state, node, report);
     }
+
     for report in all.migrations.iter() {
         progress(state, node, report);
     }
+
     for report in all.images.iter() {
         images::apply_report(state, node, report);
     }
+
     for report in all.checkpoints.iter() {
         checkpoints::apply_report(state, node, report);
     }
+
     Ok(Reply::Done)
 }
 
@@ -48,11 +55,13 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     else {
         return;
     };
+
     let old = &task.observed;
     let new = observed(task, report);
     if *old == new {
         return;
     }
+
     // A restore that a user requested since the task started applies to the next epoch, so keep it
     // pending.
     let restored = new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
@@ -74,12 +83,14 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
             state.info(&report.task, "Ready", format!("on {node}"))
         }
     }
+
     state.edit_task(&report.task, |task| {
         task.observed = new;
         if restored.is_some() {
             task.restore = None;
         }
     });
+
     volumes::observe(state, &report.task);
     if let Some(name) = restored {
         let message = format!("from checkpoint {name}");
@@ -130,6 +141,7 @@ fn is_acceptable(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
         | TaskPhase::Stopping
         | TaskPhase::Failed => true,
     };
+
     // An exited task can only be removed, because its capacity may have been reassigned.
     let is_removed = (task.observed.phase, report.phase) == (TaskPhase::Exited, TaskPhase::Stopped);
     current && possible && (!has_stopped(task) || is_removed)
@@ -144,6 +156,7 @@ fn record_phase_event(state: &mut State, node: &NodeName, report: &TaskReport) {
     } else {
         report.message.clone()
     };
+
     let reason = format!("{:?}", report.phase);
     match report.phase {
         TaskPhase::BackOff | TaskPhase::Failed => state.warn(&report.task, &reason, message),

@@ -20,6 +20,7 @@ pub(super) fn put_revision(
     } else {
         0
     };
+
     let rollout = rollout(state, old, origin).filter(|_| new.wanted() > 0);
     let rollout = rollout.map(|rollout| Rollout { surge, ..rollout });
     let mut new = Workload { rollout, ..new };
@@ -30,6 +31,7 @@ pub(super) fn put_revision(
             revision_of(old, RevisionOrigin::Apply, old.created_ms),
         );
     }
+
     let name = new.name.clone();
     let revision = new.revision;
     let record = revision_of(&new, origin, state.clock_ms());
@@ -90,6 +92,7 @@ fn adopt_matching_tasks(state: &mut State, name: &WorkloadName, revision: u64) {
         of != revision && state.template(name, of).is_some_and(|other| *other == template)
     };
     let Some(spec) = state.workload(name).map(|workload| &workload.spec) else { return };
+
     let keeps_address =
         |task: &Task| crate::floating_ips::choose(state, &task.id, spec) == Ok(task.floating_ip);
     let kept = state

@@ -26,12 +26,14 @@ pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Re
                 refuse("env", i, source, problem);
             }
         }
+
         for (i, file) in container.files.iter().enumerate() {
             if let Err(problem) = values_of(state, &file.source) {
                 refuse("files", i, &file.source, problem);
             }
         }
     }
+
     Refusal::check_violations(violations)
 }
 
@@ -51,6 +53,7 @@ fn exposures(spec: &WorkloadSpec) -> Vec<String> {
     };
     let mut found: Vec<String> =
         variables.filter(|variable| is_plain_password(variable)).map(warn).collect();
+
     if spec.checkpoint.is_some()
         && spec.template.sources().any(|source| source.id.kind == SecretKind::Secret)
     {
@@ -60,6 +63,7 @@ fn exposures(spec: &WorkloadSpec) -> Vec<String> {
                 .into(),
         );
     }
+
     found
 }
 

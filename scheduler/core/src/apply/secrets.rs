@@ -44,24 +44,29 @@ pub(super) fn put(state: &mut State, request: &SecretWrite) -> OpResult {
     let known = state.secret(id).map(|secret| secret.values.clone());
     let exists = known.is_some();
     let old = known.unwrap_or_default();
+
     let mut new = match mode {
         PutMode::Create if exists => return Err(Refusal::SecretExists { id: id.clone() }),
         PutMode::Merge if !exists => return Err(Refusal::UnknownSecret { id: id.clone() }),
         PutMode::Create | PutMode::Replace => SealedValues::new(),
         PutMode::Merge => old.clone(),
     };
+
     for (key, value) in given {
         let same = old.get(key).filter(|old| old.ciphertext == value.ciphertext);
         let changed_ms = same.map_or(state.clock_ms(), |same| same.changed_ms);
         new.insert(key.clone(), SealedValue { changed_ms, ..value.clone() });
     }
+
     check_size(&new)?;
     if exists && old == new {
         return Ok(Reply::Secret { change: WorkloadChange::Unchanged, effects: Vec::new() });
     }
+
     let change = if exists { WorkloadChange::Updated } else { WorkloadChange::Created };
     state.put_secret(id, project, new.clone());
     state.info(&id.to_string(), &format!("{change:?}"), format!("keys: {}", new.len()));
+
     let effects = propagate_change(state, &SecretChange { id, old: &old, new: &new }, deferred);
     state.prune_previous_values(id);
     Ok(Reply::Secret { change, effects })
@@ -73,6 +78,7 @@ pub(super) fn delete(state: &mut State, id: &SecretId) -> OpResult {
     if !users.is_empty() {
         return Err(Refusal::SecretInUse { id: id.clone(), users: users.join(", ") });
     }
+
     state.remove_secret(id);
     state.info(&id.to_string(), "Deleted", "all values were deleted");
     Ok(Reply::Done)
@@ -88,6 +94,7 @@ pub(super) fn refresh_pins(state: &mut State, name: &WorkloadName, reply: Reply)
     let Some(workload) = state.workload(name).filter(has_pins).cloned() else {
         return reply;
     };
+
     let present = state.template(name, workload.revision);
     let template = present.map(|present| state.with_secrets_pinned(&present.without_pins()));
     match (template.and_then(|template| revise(state, &workload, template)), reply) {
@@ -131,10 +138,12 @@ fn propagate_change(
         if state.repin(name, |template| difference.repinned(template, OnChange::Update)) {
             effects.push(format!("workload/{name} receives the updated files without a restart"));
         }
+
         // A workload that is about to be applied gets one revision for both changes.
         if deferred.contains(name) || state.is_upcoming(name) {
             continue;
         }
+
         let ours = workload.spec.template.sources().filter(|source| source.id == *difference.id);
         for gone in ours.filter(|source| source.fingerprint(difference.new).is_none()) {
             effects.push(format!(
@@ -142,10 +151,12 @@ fn propagate_change(
                 gone.reference()
             ));
         }
+
         let present = state.template(name, workload.revision);
         let template = present.map(|present| difference.repinned(present, OnChange::Restart));
         effects.extend(template.and_then(|template| revise(state, &workload, template)));
     }
+
     effects
 }
 
@@ -156,18 +167,22 @@ fn revise(state: &mut State, old: &Workload, template: Template) -> Option<Strin
     if template == **state.template(name, old.revision)? {
         return None;
     }
+
     // A new revision of a job would start another run.
     if old.spec.kind.is_job() {
         return Some(format!("workload/{name} will use the new values in its next run"));
     }
+
     let revision = old.revision + 1;
     let etag = state.applied().to_string();
     state.keep_template(name, revision, template.into());
     put_revision(state, old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Apply);
+
     state.info(
         name,
         "Updated",
         format!("revision: {revision}, because a secret or config changed"),
     );
+
     Some(format!("workload/{name} updated to revision {revision}"))
 }

@@ -24,6 +24,7 @@ pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> OpRes
     if !workload.wants(slot) || state.task(&id).is_some() {
         return Err(stale(format!("slot {slot} of {name} needs a task")));
     }
+
     let ip = allocate_ip(state)?;
     put_new(state, id, revision, ip, None);
     Ok(Reply::Done)
@@ -75,6 +76,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     if !state.is_waiting(&task) || task.suspended.is_some() {
         return Err(stale(format!("task {id} is waiting for placement")));
     }
+
     let target = state.require_node(node)?;
     let start = start_source(state, &task, workload);
     let needs = TaskRequirements::to_start(state, id, &workload.spec, &start);
@@ -93,6 +95,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let lease_ms = workload.spec.lease_ms();
     let template = workload.spec.template.clone();
     let devices = state.choose_devices(&task, template.device_count(), node);
+
     let epoch = state.epoch_grants().next(id);
     // Rescheduling after a node loss counts as a restart; after a requested stop it doesn't.
     let lost = task.node.clone().filter(|_| task.observed.phase == TaskPhase::Unknown);
@@ -102,6 +105,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
         restarts,
         ..TaskStatus::pending(state.clock_ms(), "")
     };
+
     state.epoch_grants_mut().assign(id, epoch, policy, lease_ms);
     cancel_target_work(state, id);
     volumes::place(state, id, &template, (node, epoch), restore.is_some());
@@ -118,11 +122,13 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
         nominated_node: None,
         ..task
     });
+
     let from = restore.map(|name| format!(", from checkpoint {name}")).unwrap_or_default();
     state.info(id, "Placed", format!("on {node}, epoch {epoch}, revision {revision}{from}"));
     if let Some(lost) = lost {
         state.warn(id, "Rescheduled", format!("restarting the task because {lost} is lost"));
     }
+
     if let Some(why) = instead {
         state.warn(
             id,
@@ -130,6 +136,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
             format!("starting from the image instead of a checkpoint: {why}"),
         );
     }
+
     Ok(Reply::Done)
 }
 
@@ -149,10 +156,12 @@ pub(super) fn stop(state: &mut State, id: &TaskId) -> OpResult {
     if task.desired == DesiredState::Stop {
         return Err(stale(format!("task {id} is not being stopped")));
     }
+
     abort_of_task(state, &task, "the task is being stopped");
     fail_of_task(state, id, "the task is being stopped");
     state.edit_task(id, |task| task.desired = DesiredState::Stop);
     state.info(id, "Stopping", "stop requested");
+
     Ok(Reply::Done)
 }
 
@@ -162,8 +171,10 @@ pub(super) fn remove(state: &mut State, id: &TaskId) -> OpResult {
     if state.is_wanted(id) || !state.is_vacant(&task) {
         return Err(stale(format!("task {id} is stopped and not needed")));
     }
+
     finish_all(state, id);
     state.remove_task(id);
     state.info(id, "Removed", format!("released IP address {}", task.ip));
+
     Ok(Reply::Done)
 }

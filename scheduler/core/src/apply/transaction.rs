@@ -105,12 +105,14 @@ mod tests {
         let mut state = cluster(1);
         let given = state.etag(&Change::Node(node(1))).unwrap();
         run(&mut state, if_match(&given, Op::Cordon { node: node(1) })).unwrap();
+
         let current = state.etag(&Change::Node(node(1))).unwrap();
         let result = run(&mut state, if_match(&given, Op::Uncordon { node: node(1) }));
         assert_eq!(
             result,
             Err(Refusal::EtagMismatch { object: "node/node-1".into(), given, current })
         );
+
         assert_eq!(state.etag(&Change::Node(node(2))), None);
     }
 

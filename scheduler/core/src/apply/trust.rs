@@ -27,6 +27,7 @@ pub(super) fn change(state: &mut State, change: &TrustChange) -> OpResult {
             state.reencrypt_secret(secret, *key_number, ciphertexts);
         }
     }
+
     Ok(Reply::Done)
 }
 
@@ -45,9 +46,11 @@ fn create_token(state: &mut State, id: &str, token: &JoinToken) -> Result<(), Tr
     {
         return Err(TrustError::TooManyTokens);
     }
+
     prune(state);
     state.trust_mut().tokens.insert(id.into(), token.clone());
     state.info(&format!("jointoken/{id}"), "Created", format!("kind: {:?}", token.kind));
+
     Ok(())
 }
 
@@ -66,6 +69,7 @@ fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), T
     let token = state.trust().tokens.get(id).filter(|token| token.expires_ms > state.clock_ms());
     let mut token = token.ok_or(TrustError::UnknownToken)?.clone();
     check_not_revoked(state, node, key)?;
+
     let has_key = state.trust().nodes.get(node).is_some_and(|own| own.key == key);
     // A removed scheduler must not get a later cluster key.
     let is_removed =
@@ -83,6 +87,7 @@ fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), T
         (None, _) if state.trust().is_enrolled(node, key) => {}
         (None, _) => enroll(state, &token, node, key)?,
     }
+
     state.info(node, "Joined", format!("joined with token {id}"));
     if token.kind != JoinTokenKind::Reusable {
         let scheduler_id =
@@ -90,6 +95,7 @@ fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), T
         token.used_by = Some(Joined { node: node.clone(), key: key.into(), scheduler_id });
         state.trust_mut().tokens.insert(id.into(), token);
     }
+
     Ok(())
 }
 
@@ -105,12 +111,14 @@ fn enroll(
     if other.is_some_and(|other| other.idle_since_ms.is_none()) && state.is_ready(node) {
         return Err(TrustError::NameInUse { node: node.clone() });
     }
+
     let is_repeated = other.is_none() && state.trust().nodes.contains_key(node);
     let is_taken = other.is_some_and(|other| other.claims.is_none())
         || (state.node(node).is_some() && !is_repeated);
     if is_taken && token.node.is_none() {
         return Err(TrustError::NameKnown { node: node.clone() });
     }
+
     let labels = token.labels.clone();
     let idle_since_ms = Some(state.clock_ms());
     let new = Enrollment { key: key.into(), labels, machine: None, claims: None, idle_since_ms };
@@ -119,6 +127,7 @@ fn enroll(
     {
         revoke_key(state, node, old.key);
     }
+
     Ok(())
 }
 
@@ -140,11 +149,13 @@ fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Resu
             "node connected with a new key, which the cluster's CA has certified",
         );
     }
+
     let old = old.filter(|old| old.key == key);
     let before = old.as_ref().and_then(Enrollment::unapproved);
     let (labels, machine) =
         old.map_or_else(|| (claims.labels.clone(), None), |old| (old.labels, old.machine));
     let machine = machine.or_else(|| Some(claims.machine.clone()));
+
     let new = Enrollment {
         key: key.into(),
         labels,
@@ -152,6 +163,7 @@ fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Resu
         claims: Some(claims.clone()),
         idle_since_ms: None,
     };
+
     if let Some(claims) = new.unapproved().filter(|now| before.as_ref() != Some(now)) {
         state.warn(
             node,
@@ -159,6 +171,7 @@ fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Resu
             TrustError::NotApproved { node: node.clone(), claims }.to_string(),
         );
     }
+
     state.trust_mut().nodes.insert(node.clone(), new);
     Ok(())
 }
@@ -176,18 +189,21 @@ fn approve(state: &mut State, name: &NodeName, claims: Option<&Claims>) -> Resul
     if old.claims.as_ref() != claims {
         return Err(TrustError::ClaimsChanged { node: name.clone() }.into());
     }
+
     let Some((claims, text)) = claims.zip(old.unapproved()) else { return Ok(()) };
     let Claims { labels, machine } = claims.clone();
     state
         .trust_mut()
         .nodes
         .insert(name.clone(), Enrollment { labels, machine: Some(machine), ..old });
+
     if let Some(mut node) = state.node(name).cloned() {
         claims.clone().write_to(&mut node.info);
         node.relabel();
         state.put_node(node);
         daemons::reassign_slots(state);
     }
+
     state.info(name, "Approved", text);
     Ok(())
 }

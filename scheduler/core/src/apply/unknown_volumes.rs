@@ -51,6 +51,7 @@ pub(super) fn record(
             .or_insert_with(|| free_number(state, &first.task));
         let id = Some(first.detached(number)).filter(|id| state.volume(id).is_none());
         let id = id.unwrap_or_else(|| first.detached(free_number(state, &first.task)));
+
         // The write time helps the user tell a volume from its replica. Clamp it so that a
         // malicious node can't make it unprintable.
         let written = UNIX_EPOCH + Duration::from_millis(modified_ms.min(YEAR_9999_MS));
@@ -60,6 +61,7 @@ pub(super) fn record(
              contents before running `clusterctl volume attach {id:#} {first:#}`"
         );
         state.warn(&id, "Found", message);
+
         let node = node.clone();
         let created_ms = state.clock_ms();
         state.put_volume(Volume {
@@ -67,6 +69,7 @@ pub(super) fn record(
             ..Volume::new(id, node, dir, size_bytes, created_ms)
         });
     }
+
     Ok(Reply::Done)
 }
 
@@ -111,6 +114,7 @@ mod tests {
             vec![crate::command::ImportedVolume { id, dir: dir("db-0.data.1@1"), size_bytes: 1 }];
         run(&mut state, Op::ImportVolume { node: node.clone(), volumes }).unwrap();
         state.discard_volume(&node, dir("db-0.data.2@1"));
+
         let all = ["db-0.data.1@1", "db-0.data.2@1", "db-0.data.3@m-7", "junk"]
             .map(|text| (dir(text), STORED))
             .into();
@@ -118,16 +122,19 @@ mod tests {
         for _ in 0..2 {
             run(&mut state, op.clone()).unwrap();
         }
+
         let listed = state
             .volumes()
             .records()
             .values()
             .map(|volume| format!("{} in {}", volume.id, volume.dir));
+
         assert_eq!(
             listed.collect::<Vec<_>>(),
             ["db-0/data in db-0.data.1@1", "db-0/data.1 in db-0.data.3@m-7"]
         );
         assert_eq!(plan_record_volumes(&state, &node, &all), None);
+
         let events = format!("{:?}", state.events());
         for expected in [
             "last written at 1970-01-01T00:01:01.500Z",

@@ -87,6 +87,7 @@ pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> O
     let template = template.ok_or_else(|| Refusal::NoSuchRevision { name: name.clone(), to })?;
     check_feasible(state, &template)?;
     roll_back(state, &old, (to, template), RevisionOrigin::Undo { to });
+
     let revision = old.revision + 1;
     state.info(name, "Undone", format!("rolled back to revision {to} as revision {revision}"));
     Ok(updated(Vec::new()))
@@ -109,14 +110,17 @@ fn roll_back(
                 .clone_from(known.secondary_images.get(&container.name).unwrap_or(&known.image));
         }
     }
+
     // Another workload must not be able to block an automatic rollback.
     if let RevisionOrigin::Rollback { .. } = origin {
         unpublish_taken_ports(state, &old.name, &mut template);
     }
+
     state.keep_template(&old.name, revision, pinned);
     let spec = WorkloadSpec { template, ..old.spec.clone() };
     let etag = state.applied().to_string();
     put_revision(state, old, Workload { spec, revision, etag, ..old.clone() }, origin);
+
     reassign_slots_of(state, &old.name);
 }
 
@@ -127,10 +131,12 @@ pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -
     if rollout.paused == paused {
         return Ok(unchanged());
     }
+
     let etag = state.applied().to_string();
     let since_ms = if paused { rollout.since_ms } else { state.clock_ms() };
     let rollout = Some(Rollout { since_ms, paused, ..rollout });
     state.put_workload(Workload { rollout, etag, ..old.clone() });
+
     let reason = if paused { "UpdatePaused" } else { "UpdateResumed" };
     state.info(name, reason, format!("revision: {}", old.revision));
     Ok(updated(Vec::new()))

@@ -12,12 +12,14 @@ pub(super) fn create_token(state: &mut State, new: &NewToken) -> OpResult {
     let mut user = require(state, &new.user)?;
     let now_ms = state.clock_ms();
     forget_expired(&mut user, now_ms);
+
     if user.status.len() >= TOKENS_MAX {
         return Err(Refusal::invalid(
             "name",
             format!("the user has {TOKENS_MAX} tokens; delete one first"),
         ));
     }
+
     let hash = new.hash.clone();
     let description = new.description.clone();
     let token = Token {
@@ -30,6 +32,7 @@ pub(super) fn create_token(state: &mut State, new: &NewToken) -> OpResult {
     user.status.insert(new.id.clone(), StatusEntry::Token(token));
     state.info(&user.definition.key(), "TokenCreated", format!("token {} was created", new.id));
     state.put_object(user);
+
     Ok(Reply::Done)
 }
 
@@ -159,6 +162,7 @@ mod tests {
         for op in [delete("admin"), user("admin", &["operator"])] {
             assert_eq!(run(&mut state, op), Err(Refusal::LastAdmin { name: "admin".into() }));
         }
+
         run(&mut state, user("ann", &["admin"])).unwrap();
         run(&mut state, delete("admin")).unwrap();
         assert_eq!(run(&mut state, delete("ann")), Err(Refusal::LastAdmin { name: "ann".into() }));
@@ -169,6 +173,7 @@ mod tests {
         let mut state = cluster(1);
         let ann = || user("ann", &["operator:shop", "viewer"]);
         assert_eq!(run(&mut state, ann()), Err(Refusal::UnknownNamespace { name: "shop".into() }));
+
         let steps = vec![ann(), put("shop", ObjectSpec::Namespace(Default::default()))];
         run(&mut state, Op::Transaction { steps }).unwrap();
         run(&mut state, Op::DeleteObject { key: "namespace/shop".into() }).unwrap();
@@ -198,9 +203,11 @@ mod tests {
         for id in 0..2 * TOKENS_MAX {
             create(id, 0).unwrap();
         }
+
         for id in 0..TOKENS_MAX {
             create(id, u64::MAX).unwrap();
         }
+
         assert!(create(TOKENS_MAX, 1).is_err());
     }
 }

@@ -28,6 +28,7 @@ fn expansions(state: &State, workload: &Workload, template: &Template) -> Vec<Ex
         present.flat_map(|task| state.volumes().of_slot(&task.id)).collect();
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
+
     for (field, wanted) in template.volume_fields().filter(|(_, wanted)| seen.insert(&wanted.name))
     {
         let differs = |volume: &Volume| {
@@ -35,12 +36,14 @@ fn expansions(state: &State, workload: &Workload, template: &Template) -> Vec<Ex
         };
         let changed =
             volumes.iter().filter(|volume| volume.id.name == wanted.name && differs(volume));
+
         found.extend(changed.map(|volume| Expansion {
             volume: Volume::clone(volume),
             wanted: wanted.clone(),
             field: field.clone(),
         }));
     }
+
     found
 }
 
@@ -56,6 +59,7 @@ pub(super) fn check(
         let more = wanted.reserved_bytes().saturating_sub(volume.reserved_bytes);
         let on_node = promised.entry(volume.node.clone()).or_default();
         *on_node = on_node.saturating_add(more);
+
         let free = state.node(&volume.node).map_or(u64::MAX, |node| state.free(node).disk_bytes);
         let is_migrating = |m: &&Migration| m.task == volume.id.task && m.is_undecided();
         let problem = if let Some(migration) = state.migrations().values().find(is_migrating) {
@@ -78,8 +82,10 @@ pub(super) fn check(
         } else {
             continue;
         };
+
         violations.push(Violation { field: format!("{field}.size"), problem });
     }
+
     Refusal::check_violations(violations)
 }
 

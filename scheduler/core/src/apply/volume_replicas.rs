@@ -22,10 +22,12 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
     if group.replica_node() == Some(node) || group.first().node == *node || !can_hold {
         return Err(stale(format!("volume {id} can be replicated to {node}")));
     }
+
     let suits = group.suits(state.require_node(node)?);
     for volume in group.to_vec() {
         retarget(state, volume, node);
     }
+
     if !suits {
         let message = format!(
             "the task couldn't start on {node}, so it can't fail over; the replica moves once a \
@@ -33,6 +35,7 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
         );
         state.warn(id, "ReplicaMisplaced", message);
     }
+
     Ok(Reply::Done)
 }
 
@@ -46,12 +49,14 @@ fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
             Some(_) | None => keep_or_discard(state, &mut volume, replica.node, replica.dir),
         }
     }
+
     let copy = there.into_iter().next().unwrap_or_else(|| {
         state.info(&volume.id, "Replicating", format!("creating a replica on {node}"));
         let dir = volume_bases::take(&mut volume, node)
             .unwrap_or_else(|| volume.dir.for_replica(unique_entry(state)));
         VolumeReplica { node: node.clone(), dir, at_ms: None, in_sync: false }
     });
+
     state.put_volume(Volume {
         replica: Some(copy),
         retired_replica,
@@ -72,10 +77,12 @@ pub(super) fn stop(state: &mut State, id: &VolumeId) -> OpResult {
     if group.policy().is_some() || !state.is_ready(&group.first().node) {
         return Err(stale(format!("the replica of volume {id} is not needed")));
     }
+
     for volume in group.to_vec() {
         let volume = release_replicas(state, volume);
         state.put_volume(volume);
     }
+
     Ok(Reply::Done)
 }
 
@@ -96,6 +103,7 @@ pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
             replica
         }
     };
+
     Volume {
         generation: volume.generation + 1,
         replica: volume.replica.map(lagging),
@@ -126,6 +134,7 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
             Some((volume, volume.replica.as_ref().filter(|copy| copy.dir == *dir)?))
         });
         let Some((volume, copy)) = found else { continue };
+
         match outcome {
             ReplicationOutcome::Stored { at_ms, idle_generation } if copy.node == *node => {
                 let in_sync = *idle_generation == Some(volume.generation);
@@ -191,9 +200,11 @@ fn store(state: &mut State, mut volume: Volume, copy: VolumeReplica) {
     } else if volume.replication_error.is_some() {
         state.info(&volume.id, "ReplicaCaughtUp", format!("replication to {node} has resumed"));
     }
+
     if let Some(retired) = volume.retired_replica.take() {
         volume_bases::keep_superseded(state, &mut volume, retired.node, retired.dir);
     }
+
     let replica = Some(copy);
     state.put_volume(Volume { replica, replication_error: None, ..volume });
 }

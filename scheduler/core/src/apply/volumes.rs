@@ -38,11 +38,13 @@ pub(super) fn place(
     if !template.has_volumes() {
         return;
     }
+
     let old =
         state.volumes().of_slot(task).filter(|volume| from_checkpoint || volume.node != *node);
     let old = old.cloned().collect();
     detach_with_warning(state, old);
     ensure_volumes(state, task, template, node, epoch);
+
     let project = state
         .workload(&task.workload)
         .and_then(|workload| workload.labels.get(PROJECT_LABEL))
@@ -93,9 +95,11 @@ pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
     for volume in volumes.iter() {
         state.remove_volume(&volume.id);
     }
+
     let volumes: Vec<Volume> = volumes.into_iter().map(rename).collect();
     let names = volumes.iter().map(|volume| volume.id.clone()).collect();
     put_without_replicas(state, volumes);
+
     names
 }
 
@@ -119,9 +123,11 @@ pub(super) fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
             let own = Volume { used: true, reserved_bytes: volume.reserved_bytes, ..own };
             rescued.entry((replica.node, at_ms)).or_default().push(own);
         }
+
         let volume = discard_copies(state, volume);
         state.put_volume(volume);
     }
+
     for snapshot in rescued.into_values() {
         let number = free_number(state, &snapshot[0].id.task);
         for volume in snapshot {
@@ -208,11 +214,13 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
     let is_new = |one: &&ImportedVolume| {
         state.volumes().records().values().all(|known| known.dir != one.dir)
     };
+
     // A scheduler that got no response may have retried the import.
     let Some(first) = imported.first().filter(is_new) else { return Ok(Reply::Done) };
     let slot = &first.id.task;
     let fits = state.volumes().of_slot(slot).all(|other| other.node == *node);
     let has_task = state.task(slot).is_some_and(|task| task.node.is_some());
+
     let is_free = |one: &ImportedVolume| match one.id.number() {
         Some(number) => {
             state.volumes().all_of_slot(slot).all(|other| other.id.number() != Some(number))
@@ -220,12 +228,14 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
         None => state.volume(&one.id).is_none() && fits && !has_task,
     };
     let number = (!imported.iter().all(is_free)).then(|| free_number(state, slot));
+
     for ImportedVolume { id, dir, size_bytes } in imported {
         let id = number.map_or_else(|| id.clone(), |number| id.detached(number));
         state.info(&id, "Imported", format!("volume imported on {node}"));
         let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
         state.put_volume(Volume { used: true, ..volume });
     }
+
     Ok(Reply::Done)
 }
 
@@ -254,6 +264,7 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
             to.clone()
         }
     };
+
     let members = group.volumes().filter(|volume| is_whole || volume.id == *id);
     let swaps: Vec<(Volume, VolumeId)> =
         members.map(|volume| (volume.clone(), target(volume))).collect();
@@ -261,6 +272,7 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
     if id == to || to.is_detached() {
         return Err(Refusal::InvalidAttachTarget { id: to.clone() });
     }
+
     let mut replaced = Vec::new();
     for (volume, to) in swaps {
         state.remove_volume(&volume.id);
@@ -270,11 +282,13 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
         state.info(&to, "Attached", format!("attached from {}", volume.id));
         state.put_volume(Volume { id: to, ..volume });
     }
+
     if id.is_detached() {
         put_without_replicas(state, replaced)
     } else {
         replaced.into_iter().for_each(|volume| state.put_volume(volume))
     }
+
     Ok(Reply::Done)
 }
 
@@ -290,6 +304,7 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
                 return Err(Refusal::VolumeInUse { id: used.id.clone(), task: task.clone() });
             }
         }
+
         if state.node(&volume.node).is_none() {
             let why = format!(
                 "is on deleted node {}; run `clusterctl get volumes` to list other volumes",
@@ -297,6 +312,7 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
             );
             return Err(Refusal::VolumeUnavailable { id: volume.id.clone(), why });
         }
+
         let back =
             present.filter(|_| !volume.id.is_detached()).map(|present| (present, &volume.id));
         for (arriving, name) in [(volume, to)].into_iter().chain(back) {
@@ -311,5 +327,6 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
             }
         }
     }
+
     Ok(())
 }

@@ -31,10 +31,12 @@ pub(super) fn apply(
     let written = spec;
     let spec = with_default_limits(state, name, written.clone());
     check_fields(name, labels, &spec)?;
+
     let spec = with_autoscaled_replicas(spec, state.workload(name));
     if state.workload(name).is_none() {
         return create(state, name, labels, &spec);
     }
+
     let old = editable(state, name)?;
     check_same_kind(&old.spec, &spec)?;
     if old.spec.template != spec.template {
@@ -42,6 +44,7 @@ pub(super) fn apply(
         // than the volumes' size.
         check_sizes(state, name, &spec.template)?;
     }
+
     if old.labels == *labels && old.spec == spec {
         let warnings = warnings(state, name, Some(&old.spec), &spec);
         return Ok(Reply::Workload { change: WorkloadChange::Unchanged, warnings });
@@ -52,6 +55,7 @@ pub(super) fn apply(
     if let Reply::Workload { warnings, .. } = &mut reply {
         warnings.extend(warning);
     }
+
     Ok(reply)
 }
 
@@ -74,6 +78,7 @@ fn default_limits_warning(
             ));
         }
     }
+
     None
 }
 
@@ -107,6 +112,7 @@ pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32) -> Op
     if old.spec.replicas == replicas {
         return Ok(unchanged());
     }
+
     let spec = WorkloadSpec { replicas, ..old.spec.clone() };
     check_fields(name, &old.labels, &spec)?;
     let labels = old.labels.clone();
@@ -132,9 +138,11 @@ pub(super) fn delete(state: &mut State, name: &WorkloadName, volumes: bool) -> O
     if old.deleting && old.discards_volumes == discards_volumes {
         return Ok(unchanged());
     }
+
     let etag = state.applied().to_string();
     state.put_workload(Workload { deleting: true, discards_volumes, etag, ..old.clone() });
     state.info(name, "Deleting", "stopping all tasks");
+
     Ok(updated(Vec::new()))
 }
 
@@ -146,11 +154,13 @@ pub(super) fn remove(state: &mut State, name: &WorkloadName) -> OpResult {
             what: format!("workload {name} is deleted and has no tasks"),
         });
     }
+
     state.remove_workload(name);
     forget_failed(state, name);
     if old.discards_volumes {
         volumes::delete_of(state, name);
     }
+
     state.info(name, "Deleted", "workload removed");
     Ok(Reply::Done)
 }
@@ -165,6 +175,7 @@ fn create(
     network::check_name(name)?;
     let mut warnings = warnings(state, name, None, spec);
     put_new(state, name, labels, spec);
+
     if !spec.kind.is_job() && state.require_workload(name)?.service_ip.is_none() {
         warnings.push(
             "the service IP range is exhausted, so the workload has no service IP; delete others, \
@@ -172,6 +183,7 @@ fn create(
                 .into(),
         );
     }
+
     Ok(Reply::Workload { change: WorkloadChange::Created, warnings })
 }
 
@@ -210,6 +222,7 @@ pub(super) fn put_new(
         scheduled_ms: if spec.cron.is_some() { state.clock_ms() } else { 0 },
         service_ip: if spec.kind.is_job() { None } else { state.allocate_service_ip(name) },
     };
+
     match spec.kind {
         WorkloadKind::Service | WorkloadKind::Cron => state.put_workload(workload),
         WorkloadKind::Daemon => {
@@ -218,6 +231,7 @@ pub(super) fn put_new(
         }
         WorkloadKind::Job => put_run(state, workload),
     }
+
     state.info(name, "Created", describe_scale(spec));
 }
 
@@ -253,14 +267,17 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
         && !has_failed_or_finished(state, &old)
         && !quota::needs_new_tasks(state, &old, &spec.template);
     let retemplated = is_other && !adjusted;
+
     if is_other {
         check_feasible(state, &spec.template)?;
     }
     if adjusted {
         volume_expansion::check(state, &old, &spec.template)?;
     }
+
     let is_readdressed = old.spec.floating_ip != spec.floating_ip;
     let mut warnings = warnings(state, &old.name, Some(&old.spec), &spec);
+
     // A cron workload uses the new template from its next run; the active run isn't disturbed.
     let is_new_revision = (retemplated || is_readdressed) && spec.kind != WorkloadKind::Cron;
     let revision = if is_new_revision { old.revision + 1 } else { old.revision };
@@ -269,29 +286,35 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     } else {
         describe_scale(&spec)
     };
+
     if spec.lease_ms() > old.spec.lease_ms() {
         state.lengthen_leases(&old.name, spec.lease_ms());
     }
+
     let is_rescheduled = old.spec.cron != spec.cron;
     let scheduled_ms = if is_rescheduled { state.clock_ms() } else { old.scheduled_ms };
     let etag = state.applied().to_string();
     let new = Workload { labels, spec, revision, etag, scheduled_ms, ..old.clone() };
     let message = format!("{message}; changed: {}", changed_fields(&old, &new).join(", "));
+
     if adjusted {
         state.update_template_in_place(&old.name, revision, &new.spec.template);
         volume_expansion::expand_all(state, &old, &new.spec.template);
     }
+
     if is_new_revision {
         put_next(state, &old, new, RevisionOrigin::Apply)
     } else {
         state.put_workload(new)
     }
+
     reassign_slots_of(state, &old.name);
     state.info(&old.name, "Updated", message);
     if adjusted {
         state.info(&old.name, "UpdatedInPlace", "applied the new values to the running tasks");
         warnings.extend(overcommit_warning(state, &old.name));
     }
+
     Ok(updated(warnings))
 }
 
@@ -304,6 +327,7 @@ fn overcommit_warning(state: &State, name: &WorkloadName) -> Option<String> {
         |node: &&Node| check_capacity(state.used(&node.name), node.info.allocatable()).is_err();
     let overfull = nodes.into_iter().filter_map(|node| state.node(node)).filter(is_overfull);
     let names: Vec<&str> = overfull.map(|node| node.name.as_str()).collect();
+
     (!names.is_empty()).then(|| {
         format!(
             "nodes are now overcommitted: {}; tasks migrate off them as soon as another node has \
@@ -334,6 +358,7 @@ fn check_scales(workload: &Workload) -> Result<(), Refusal> {
             "a job can't be scaled; set `job: { completions: ... }` in its manifest instead"
         }
     };
+
     Err(Refusal::invalid("spec.replicas", problem))
 }
 
@@ -350,6 +375,7 @@ fn warnings(
     if grows && new.replicas > 0 {
         warnings.extend(capacity_warning(state, name, new, old.is_some_and(is_another)));
     }
+
     warnings.extend(rule_warnings(state, name, new));
     warnings.extend(volume_warnings(state, name, old, new));
     warnings.extend(secret_checks::warnings(old, new));
@@ -358,6 +384,7 @@ fn warnings(
     if old.is_none() {
         warnings.extend(network::shadowing_warning(state, name));
     }
+
     warnings.extend(network::unknown_peers_warning(state, name, new));
     if old.is_some_and(|old| old.node_loss() != new.node_loss()) {
         warnings.push(
@@ -372,18 +399,21 @@ fn warnings(
             "the shorter lease applies to each task from its next placement or migration".into(),
         );
     }
+
     let present = state.workload(name).and_then(|workload| state.template(name, workload.revision));
     let same = present.filter(|_| old.is_some_and(|old| old.template == new.template));
     let images = new.template.images().zip(same.into_iter().flat_map(|present| present.images()));
     let is_stale = |(image, present): &(&str, &str)| {
         state.image(image).is_some_and(|now| now.pinned() != *present)
     };
+
     for (image, _) in images.filter(is_stale).collect::<BTreeSet<_>>() {
         warnings.push(format!(
             "image {image} has changed since this revision was created; run `clusterctl restart \
              {name:#}` to use the new image"
         ));
     }
+
     warnings
 }
 
@@ -403,16 +433,19 @@ fn volume_warnings(
              need"
         ));
     }
+
     let mounted =
         |volume: &Volume| new.template.volumes().any(|wanted| wanted.name == volume.id.name);
     if let Some(found) = volumes_of(state, name, before..new.replicas, mounted) {
         warnings.push(format!("reusing existing data in {found}"));
     }
+
     let changed = old.is_none_or(|old| old.template != new.template);
     let left_out = volumes_of(state, name, 0..new.replicas, |volume| !mounted(volume));
     if let Some(left_out) = left_out.filter(|_| changed) {
         warnings.push(format!("keeping {left_out}, which this template doesn't mount"));
     }
+
     let policy_changed = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
     let is_replicated = new.template.replication().is_some();
     if let Some(single) =
@@ -424,6 +457,7 @@ fn volume_warnings(
             single.name
         ));
     }
+
     let has_single = new.template.has_volumes() && !is_replicated;
     if policy_changed && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
@@ -433,6 +467,7 @@ fn volume_warnings(
                 .into(),
         );
     }
+
     warnings
 }
 
@@ -453,6 +488,7 @@ fn volumes_of(
         .map(|volume| volume.id.to_string())
         .collect();
     let named = volumes.iter().take(3).cloned().collect::<Vec<_>>().join(", ");
+
     match volumes.len() {
         0 => None,
         1..=3 => Some(format!("volume {named}")),
@@ -479,6 +515,7 @@ fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Resul
             violations.push(Violation { field: format!("{field}.size"), problem });
         }
     }
+
     Refusal::check_violations(violations)
 }
 
@@ -514,6 +551,7 @@ fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
     else {
         return Ok(());
     };
+
     let known = state.images().values().filter(|image| !image.is_superseded());
     let known: Vec<&str> = known.map(|image| image.reference.as_str()).take(5).collect();
     let known = if known.is_empty() { "none".into() } else { known.join(", ") };
@@ -534,6 +572,7 @@ fn check_size(state: &State, template: &Template) -> Result<(), Refusal> {
             Err(lack) => lacks.push((lack, &node.name)),
         }
     }
+
     // Break ties by node name.
     let largest = lacks.into_iter().rev().max_by_key(|(lack, _)| lack.free());
     match largest {

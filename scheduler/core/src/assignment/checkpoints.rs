@@ -26,6 +26,7 @@ impl CheckpointAssignments {
             let taker = std::iter::once(&checkpoint.node);
             let nodes: BTreeSet<&NodeName> =
                 readers.into_iter().flatten().copied().chain(taker).collect();
+
             let assignment = |action| CheckpointAssignment {
                 checkpoint: checkpoint.name.clone(),
                 subject: checkpoint.subject.clone(),
@@ -33,6 +34,7 @@ impl CheckpointAssignments {
                 holders: addresses(state, checkpoint),
                 readers: readers.into_iter().flatten().map(|name| (*name).clone()).collect(),
             };
+
             for node in nodes {
                 if let Some(action) = action_for(checkpoint, node, readers) {
                     let of_node = assignments.0.entry(node.clone()).or_default();
@@ -40,6 +42,7 @@ impl CheckpointAssignments {
                 }
             }
         }
+
         assignments
     }
 

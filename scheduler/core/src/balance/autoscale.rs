@@ -42,25 +42,30 @@ impl Autoscaler {
             let usage = warm_usage(state, loads, workload, now_ms);
             let present = workload.spec.replicas;
             let is_above = present > policy.max_replicas;
+
             let mut replicas = policy.clamp(if is_above {
                 present
             } else {
                 desired_replicas(policy, present, &usage)
             });
+
             // New tasks distort the usage, but surplus tasks may be what an update waits for.
             if workload.rollout.is_some() {
                 replicas = replicas.min(present);
             }
+
             if replicas < present && !is_above {
                 let (since_ms, most) =
                     was_low.get(&workload.name).copied().unwrap_or((now_ms, replicas));
                 replicas = replicas.max(most).min(present);
+
                 if u128::from(now_ms.saturating_sub(since_ms)) < policy.scale_down_delay.as_millis()
                 {
                     self.scale_downs.insert(workload.name.clone(), (since_ms, replicas));
                     continue;
                 }
             }
+
             if replicas != present {
                 let total = cores(usage.iter().map(|millis| *millis as f32).sum::<f32>() / 1000.0);
                 let count = usage.len();
@@ -72,6 +77,7 @@ impl Autoscaler {
                 } else {
                     ""
                 };
+
                 let tasks = if count == 1 { "task uses" } else { "tasks use" };
                 let reason = format!(
                     "from {present} to {replicas} replicas{bound}: {count} {tasks} {total} \
@@ -82,6 +88,7 @@ impl Autoscaler {
                 ops.push(Op::Autoscale { name, etag, replicas, reason });
             }
         }
+
         ops
     }
 }
@@ -116,6 +123,7 @@ fn desired_replicas(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
     let assumed = used + target * u128::from(replicas).saturating_sub(usage.len() as u128);
     let bound = |percent: u64| target * u128::from(replicas) * u128::from(percent) / 100;
     let needed = |total: u128| u32::try_from(total.div_ceil(target)).unwrap_or(u32::MAX);
+
     if used > bound(100 + TOLERANCE_PERCENT) {
         needed(used).min(replicas.saturating_add(replicas.max(4)))
     } else if assumed < bound(100 - TOLERANCE_PERCENT) {
@@ -141,6 +149,7 @@ mod tests {
             target_cpu: CpuMillis(500),
             scale_down_delay: Duration::ZERO,
         };
+
         for (replicas, usage, expected) in [
             (2, &[540, 540][..], 2),
             (2, &[900, 900], 4),

@@ -30,11 +30,13 @@ pub(super) fn free_capacity(planner: &mut Planner<'_>) {
     let mut stuck = planner.rotated(stuck, 4);
     stuck.truncate(PENDING_TASKS_MAX);
     stuck.sort_by_key(|(task, _)| Reverse(state.priority_of(task)));
+
     for (task, constraints) in stuck {
         // Keep enough search budget to establish that no migration helps.
         if planner.is_done() || planner.search_budget < SEARCH_BUDGET / 2 {
             return;
         }
+
         let nodes = candidate_nodes(planner, &constraints);
         let waited_ms = planner.now_ms.saturating_sub(task.observed.since_ms);
         // Migrations that are only suggested won't free any capacity.
@@ -45,9 +47,11 @@ pub(super) fn free_capacity(planner: &mut Planner<'_>) {
             *planner = preempting;
             continue;
         }
+
         if fit_by_migration(planner, task, &constraints, &nodes) || planner.only_suggests() {
             continue;
         }
+
         // In a large cluster each round tries different nodes, so wait for more rounds to fail.
         let is_certain = !planner.is_done() && nodes.len() <= NODES_TRIED;
         if waited_ms >= if is_certain { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS } {
@@ -68,10 +72,12 @@ fn migrate_or_preempt<'a>(
     let mut migrating = planner.clone();
     migrating.is_last_resort = true;
     migrating.search_budget = SEARCH_BUDGET / 2;
+
     if !fit_by_migration(&mut migrating, pending, constraints, nodes) {
         *planner = preempting;
         return;
     }
+
     let mut added =
         migrating.touched.difference(&planner.touched).filter_map(|id| planner.state.task(id));
     if added.all(|task| task.migration_history.urgent_retry_ms() <= Some(planner.now_ms)) {
@@ -87,6 +93,7 @@ fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constrai
     let state = planner.state;
     let snapshot = &mut planner.snapshot;
     snapshot.remove_stopping();
+
     let mut stuck = Vec::new();
     for workload in by_priority(state) {
         let mut knows_common = false;
@@ -95,10 +102,12 @@ fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constrai
             if is_common && knows_common {
                 continue;
             }
+
             let constraints = Constraints::new(snapshot, &workload.name, needs);
             if constraints.reserve_nominated(snapshot, task).is_some() {
                 continue;
             }
+
             let fits = state
                 .nodes()
                 .values()
@@ -106,10 +115,12 @@ fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constrai
             if !fits && constraints.reserve_after_departures(snapshot).is_some() {
                 continue;
             }
+
             knows_common |= is_common;
             stuck.extend((!fits).then_some((task, constraints)));
         }
     }
+
     stuck
 }
 
@@ -123,6 +134,7 @@ fn candidate_nodes<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> 
         constraints.needs.amounts.fits(node.info.allocatable())
             && constraints.needs.counted.iter().all(has)
     };
+
     let is_crowded = |node: &&Node| {
         let blocker = constraints.check(snapshot, node, Horizon::AfterDepartures).err();
         planner.may_use(&node.name)
@@ -135,6 +147,7 @@ fn candidate_nodes<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> 
         snapshot.reserved(&node.name, Horizon::AfterDepartures).permille(node.info.allocatable())
     });
     planner.spend(planner.state.nodes().len() / 2);
+
     nodes
 }
 
@@ -171,6 +184,7 @@ fn with_preemption<'a>(
     if state.workloads().values().all(|workload| workload.spec.priority >= own) {
         return None;
     }
+
     let is_preemptible = |task: &Task| {
         // A victim with volumes would restart on the same node, regardless of anti-affinity.
         let comes_back = constraints.avoids(&task.id.workload)
@@ -180,6 +194,7 @@ fn with_preemption<'a>(
             && !state.is_daemon_task(task)
             && !comes_back
     };
+
     let attempt = |node: &'a Node, ceiling: i32| {
         let mut trial = planner.clone();
         let mut victims = Vec::new();
@@ -194,8 +209,10 @@ fn with_preemption<'a>(
             }
             stops
         });
+
         fits.then_some((ceiling, victims, node, trial))
     };
+
     let on_node = |node: &&'a Node| {
         let ceilings: BTreeSet<i32> = state
             .tasks_on(&node.name)
@@ -204,15 +221,18 @@ fn with_preemption<'a>(
             .collect();
         ceilings.into_iter().find_map(|ceiling| attempt(node, ceiling))
     };
+
     let hopeful = nodes.iter().filter(|node| state.tasks_on(&node.name).any(is_preemptible));
     let trials = hopeful.take(8 * NODES_TRIED).filter_map(on_node).take(NODES_TRIED);
     let (_, victims, node, mut trial) =
         trials.min_by_key(|(ceiling, victims, ..)| (*ceiling, victims.len()))?;
+
     trial.plan.preemptions.push(Preemption {
         pending: pending.id.clone(),
         node: node.name.clone(),
         victims,
     });
+
     Some(trial)
 }
 
@@ -229,11 +249,13 @@ fn vacate<'a>(
             constraints.reserve(&mut planner.snapshot, &node.name);
             return removed > 0;
         };
+
         let mut tasks = displaceable(&planner.snapshot, constraints, node, &blocker);
         tasks.retain(|task| !planner.touched.contains(&task.id));
         if !tasks.into_iter().any(|task| remove(planner, task)) {
             return false;
         }
     }
+
     false
 }

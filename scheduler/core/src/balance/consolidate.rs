@@ -53,8 +53,10 @@ fn activate_node(planner: &mut Planner<'_>) -> bool {
     if sources.is_empty() {
         return false;
     }
+
     let mut empty = nodes(planner, false);
     empty.sort_by_key(|(node, _)| Reverse(node.info.capacity.cpu_millis));
+
     // Try only one of several identical nodes.
     empty
         .dedup_by_key(|(node, _)| (node.info.capacity.cpu_millis, &node.info.labels, &node.taints));
@@ -70,11 +72,13 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
     in_use.sort_by_cached_key(|(node, load)| {
         (node.info.capacity.cpu_millis, load.utilization_permille())
     });
+
     let mut tried = 0;
     for &(node, load) in &in_use {
         if tried == NODES_TRIED || planner.is_done() {
             break;
         }
+
         let Some(tasks) = all_migratable(planner, node) else { continue };
         tried += 1;
         let others: Vec<&Node> = in_use
@@ -82,6 +86,7 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
             .map(|(other, _)| *other)
             .filter(|other| other.name != node.name)
             .collect();
+
         if planner.attempt(|trial| {
             empty(trial, (node, &load), &tasks, &others).is_some()
                 && survives_node_loss(trial, &others)
@@ -89,6 +94,7 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
             return true;
         }
     }
+
     false
 }
 
@@ -102,6 +108,7 @@ fn all_migratable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a 
     let is_live = |task: &&Task| !has_stopped(task) && !state.is_daemon_task(task);
     let mut tasks: Vec<&Task> = state.tasks_on(&node.name).filter(is_live).collect();
     tasks.sort_by_cached_key(|task| Reverse(millis(planner.snapshot.demand(task).mean_cores())));
+
     let is_known = |task: &Task| {
         loads.task(&task.id).is_some_and(|measured| measured.span_ms >= MEASURED_MIN_MS)
     };
@@ -129,6 +136,7 @@ fn empty<'a>(
         };
         let mut targets: Vec<_> = others.iter().copied().filter_map(added).collect();
         targets.sort_by(|one, other| one.0.total_cmp(&other.0).then(one.1.cmp(&other.1)));
+
         let (added, _, target) = targets.into_iter().find(|(_, _, node)| {
             constraints.fit(snapshot, node).above_load()
                 <= constraints.fit(snapshot, source).above_load()
@@ -138,12 +146,14 @@ fn empty<'a>(
         let price = planner.price(task, load.cores)
             + planner.volume_price(&constraints, &target.name, load.cores);
         budget -= added + price / EMPTY_PAYBACK_PERIODS;
+
         let reason = format!(
             "consolidation: emptying {} because its tasks fit on the other nodes",
             source.name
         );
         (budget > 0.0 && planner.migrate(task, &target.name, reason)).then_some(())?;
     }
+
     Some(())
 }
 

@@ -57,6 +57,7 @@ pub fn explain_task(
                     RebalanceTrigger::Automatic,
                 )
             };
+
             let remedy = remedy(&planner, task)
                 .or_else(|| {
                     Some(format!(
@@ -67,6 +68,7 @@ pub fn explain_task(
                 .unwrap_or_else(|| {
                     "no further migration or preemption would make the task fit".into()
                 });
+
             all.extend([("Pending", reason(state, task)), ("Capacity", remedy)]);
         }
         Some(node) if !node.is_responsive() => all.push(("Unknown", reason(state, task))),
@@ -76,14 +78,17 @@ pub fn explain_task(
                 let memory = mebibytes(demand.memory_bytes).0 >> 20;
                 all.push(("Usage", format!("{cpu}, {memory} MiB of memory")));
             }
+
             all.push((
                 "Node",
                 format!("{}: {}", node.name, describe(&planner, loads.nodes.get(&node.name))),
             ));
             all.extend(failing_probes(state, node));
+
             all.push(verdict(&mut planner, task, node));
         }
     }
+
     all.extend(caveat(&planner));
     all
 }
@@ -112,17 +117,21 @@ pub fn explain_node(
     for (_, why) in closed.iter().filter(|(applies, _)| *applies) {
         all.push(("Closed", format!("accepts no new tasks: {why}")));
     }
+
     all.extend(failing_probes(state, node));
     for taint in &node.taints {
         all.push(("Taint", format!("accepts only tasks that tolerate {taint}")));
     }
+
     let arriving = planner.plan.migrations.iter().filter(|planned| planned.target == node.name);
     all.extend(
         arriving.map(|planned| ("Incoming", format!("{}; {}", planned.task, planned.reason))),
     );
+
     let mut tasks: Vec<&Task> =
         state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
     tasks.sort_by_cached_key(|task| Reverse(planner.snapshot.demand(task).cpu[0].to_bits()));
+
     for task in tasks.into_iter().take(TASKS_EXPLAINED) {
         let (topic, text) = verdict(&mut planner, task, node);
         all.push((
@@ -130,6 +139,7 @@ pub fn explain_node(
             format!("{} ({}): {text}", task.id, cores(planner.snapshot.demand(task).cpu[0])),
         ));
     }
+
     all.extend(caveat(&planner));
     all
 }
@@ -159,10 +169,12 @@ fn placement_history<'a>(
             )),
             _ => {}
         }
+
         if matches!(event.reason.as_str(), "Migrated" | "Placed") {
             break;
         }
     }
+
     found.into_iter().rev()
 }
 
@@ -186,6 +198,7 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
             format!("to {} ({}); {}", migration.target, migration.id, migration.reason),
         );
     }
+
     let planned = planner.plan.migrations.iter().find(|one| one.task == task.id);
     if let Some(PlannedMigration { target, reason, .. }) = planned {
         let freeze_ms = expected_freeze_ms(task);
@@ -194,6 +207,7 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
             format!("migration to {target} (expected freeze time {freeze_ms} ms); {reason}"),
         );
     }
+
     let why = match (check_current_node(planner, task, node), planner.check_migratable(task)) {
         (Err(broken), _) => {
             let why = evict(&mut planner.clone(), task, "")
@@ -204,6 +218,7 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
         (Ok(()), Err(why)) => why,
         (Ok(()), Ok(constraints)) => explain_no_relief(planner, task, &constraints, node),
     };
+
     ("Stays", why)
 }
 

@@ -95,17 +95,20 @@ impl<'a> Planner<'a> {
             m.is_undecided()
                 || (!m.phase.is_final() && state.is_ready(&m.target) && state.is_ready(&m.source))
         };
+
         for migration in state.migrations().values().filter(is_active) {
             in_progress += 1;
             for node in [&migration.source, &migration.target] {
                 *migrations_by_node.entry(node).or_default() += 1;
             }
         }
+
         let quiet_hours = state
             .balancer()
             .quiet_hours
             .as_ref()
             .filter(|_| trigger == RebalanceTrigger::Automatic);
+
         Planner {
             state,
             snapshot: ClusterSnapshot::with_loads(state, loads),
@@ -204,6 +207,7 @@ impl<'a> Planner<'a> {
             migration_constraints(&self.snapshot, request).map_err(|why| why.to_string())?;
         check_preflight(task).map_err(|why| why.to_string())?;
         self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
+
         if !policy.automatic {
             Err("its workload sets `migration: {automatic: false}`".into())
         } else if policy.mode == MigrationMode::StopCopy
@@ -236,6 +240,7 @@ impl<'a> Planner<'a> {
         let record = task.migration_history;
         let now_ms = self.now_ms;
         let backoff_min = record.backoff_ms(now_ms).div_ceil(60_000);
+
         if self.touched.contains(&task.id) {
             Err("this plan already migrates or preempts it".into())
         } else if self.is_last_resort && record.urgent_retry_ms().is_some() {
@@ -261,6 +266,7 @@ impl<'a> Planner<'a> {
                 .workload(other)
                 .is_some_and(|other| other.spec.template.affinity.with.contains(name))
         };
+
         let is_last = self.snapshot.count(node, name, Horizon::AfterDepartures) <= 1;
         self.snapshot
             .workloads_on(node)
@@ -328,10 +334,12 @@ impl<'a> Planner<'a> {
         if self.migrations_left == 0 || !self.budgets.take(task) {
             return false;
         }
+
         self.migrations_left -= 1;
         for node in task.node.iter().chain([target]) {
             *self.migrations_by_node.entry(node).or_default() += 1;
         }
+
         self.touched.insert(&task.id);
         self.snapshot.migrate(task, target);
         self.plan.migrations.push(PlannedMigration {
@@ -339,6 +347,7 @@ impl<'a> Planner<'a> {
             target: target.clone(),
             reason,
         });
+
         true
     }
 
@@ -369,6 +378,7 @@ pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
 /// an empty but broken node would remain the best target.
 fn failing_targets(state: &State, now_ms: u64) -> BTreeSet<&NodeName> {
     const FAILURE_WINDOW_MS: u64 = 600_000;
+
     let mut failures = BTreeMap::<_, BTreeSet<_>>::new();
     for migration in state.migrations().values() {
         if let [.., before, end] = migration.history.as_slice()
@@ -378,5 +388,6 @@ fn failing_targets(state: &State, now_ms: u64) -> BTreeSet<&NodeName> {
             failures.entry(&migration.target).or_default().insert(&migration.task);
         }
     }
+
     failures.into_iter().filter(|(_, tasks)| tasks.len() > 1).map(|(node, _)| node).collect()
 }

@@ -40,6 +40,7 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
     if sources.is_empty() {
         return;
     }
+
     let is_target = |node: &&Node| {
         node.is_schedulable() && (!consolidates || planner.snapshot.is_in_use(&node.name))
     };
@@ -47,6 +48,7 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
     targets.sort_by_cached_key(|node| {
         planner.snapshot.load(&node.name).map_or(u64::MAX, NodeLoad::utilization_permille)
     });
+
     relieve_onto(planner, &sources, &targets);
 }
 
@@ -59,6 +61,7 @@ pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
             load.cost() > planner.min_price(load.cores)
         }
     };
+
     let nodes = planner.state.nodes().values().filter(|node| !node.draining);
     let nodes =
         nodes.filter(|node| planner.snapshot.load(&node.name).is_some_and(is_contended)).collect();
@@ -67,6 +70,7 @@ pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
         !planner.snapshot.load(&node.name).is_some_and(NodeLoad::is_short_of_memory)
     });
     nodes.truncate(64);
+
     nodes
 }
 
@@ -83,12 +87,14 @@ pub(super) fn relieve_onto<'a>(
     };
     let mut queue: BinaryHeap<_> = (0..sources.len()).map(|at| entry(planner, at)).collect();
     let mut gained = 0.0;
+
     while let Some((_, Reverse(at))) = queue.pop().filter(|_| !planner.is_done()) {
         if let Some(gain) = relieve_once(planner, sources[at], targets) {
             gained += gain;
             queue.push(entry(planner, at));
         }
     }
+
     gained
 }
 
@@ -105,6 +111,7 @@ fn relieve_once<'a>(
     let is_usable =
         |node: &&Node| node.name != source.name && planner.is_below_migration_limit(&node.name);
     let targets: Vec<&Node> = targets.iter().copied().filter(is_usable).take(TARGETS_MAX).collect();
+
     for window in targets.chunks(TARGET_BATCH_SIZE).filter(|_| !candidates.is_empty()) {
         let pairs = gainful_pairs(planner, &load, &candidates, window);
         planner.spend(TARGET_BATCH_SIZE + pairs.len() / 4);
@@ -119,15 +126,18 @@ fn relieve_once<'a>(
             );
             return planner.migrate(candidate.task, &target.name, reason).then_some(*gain);
         }
+
         if planner.is_done() {
             break;
         }
     }
+
     for candidate in &candidates {
         planner.record_blocked(candidate.task, |planner| {
             explain_no_relief(planner, candidate.task, &candidate.constraints, source)
         });
     }
+
     None
 }
 
@@ -140,10 +150,12 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
             load.cost() - load.without(&measured.demand).cost() - planner.price(task, load.cores);
         (is_known && relief > 0.0).then_some((relief, task, measured.demand))
     };
+
     let staying =
         planner.state.tasks_on(&source.name).filter(|task| !planner.touched.contains(&task.id));
     let mut helping: Vec<_> = staying.filter_map(relief).collect();
     helping.sort_by(|one, other| other.0.total_cmp(&one.0));
+
     // Small tasks fit where large ones don't, so take from both ends of the list.
     let ends = (0..helping.len()).map(|nth| {
         if nth < CANDIDATE_TASKS { nth } else { helping.len() - 1 - (nth - CANDIDATE_TASKS) }
@@ -156,6 +168,7 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
             .ok()?;
         Some(Candidate { task, demand, relief, constraints })
     };
+
     ends.filter_map(movable).take(CANDIDATE_TASKS + 4).collect()
 }
 
@@ -174,12 +187,14 @@ fn gainful_pairs<'a, 'c>(
         else {
             continue;
         };
+
         let gains = candidates.iter().map(|one| {
             let price = planner.volume_price(&one.constraints, &target.name, source.cores);
             (one.relief - load.added_cost(&one.demand, source) - price, one, target)
         });
         pairs.extend(gains.filter(|(gain, ..)| *gain > 0.0));
     }
+
     // Below the knee all targets yield the same gain. Prefer the emptiest, in case the task's
     // demand is underestimated.
     pairs.sort_by_cached_key(|(gain, _, target)| {
@@ -188,6 +203,7 @@ fn gainful_pairs<'a, 'c>(
             planner.snapshot.load(&target.name).map(NodeLoad::utilization_permille),
         )
     });
+
     pairs
 }
 
@@ -207,6 +223,7 @@ fn admits(
 ) -> bool {
     let snapshot = &planner.snapshot;
     let constraints = &one.constraints;
+
     // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and the
     // balancer would cycle.
     let causes_shortage =
@@ -236,6 +253,7 @@ fn reason(
             "memory: {source} is projected at {here}, {target} at {there}, the task at {used}"
         );
     }
+
     // Find the most recent sample with the highest CPU demand.
     let peak = (0..load.demand.cpu.len())
         .rev()
@@ -243,6 +261,7 @@ fn reason(
     let (at, tense) =
         if load.current_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
     let share = |load: &NodeLoad| percent(load.demand.cpu[at] / load.cores);
+
     format!(
         "CPU: {source} {tense} {}, {target} at {}, the task needs {}",
         share(load),
@@ -263,6 +282,7 @@ pub(super) fn explain_no_relief(
     let Some(load) = planner.snapshot.load(name).copied() else {
         return format!("{name} has reported no recent metrics");
     };
+
     let relief = load.cost() - load.without(demand).cost();
     let price = planner.price(task, load.cores);
     if load.cost() <= planner.min_price(load.cores) {
@@ -273,9 +293,11 @@ pub(super) fn explain_no_relief(
         };
         return format!("{name} has too little contention to justify a migration{when}");
     }
+
     if planner.is_quiet && !load.is_short_of_memory() {
         return "the balancer's quiet hours are in effect".into();
     }
+
     if relief <= price {
         return format!(
             "migrating would lower contention on {name} by only {}, and the migration costs {}",
@@ -283,6 +305,7 @@ pub(super) fn explain_no_relief(
             cores(price)
         );
     }
+
     let ranking = planner.rank(constraints.clone());
     let added = |node: &Node| {
         planner.snapshot.load(&node.name).map(|target| (target.added_cost(demand, &load), *target))
@@ -292,6 +315,7 @@ pub(super) fn explain_no_relief(
     else {
         return format!("no other node with recent metrics can run it: {}", ranking.tally());
     };
+
     let fit = |node| constraints.fit(&planner.snapshot, node).above_load();
     let target = &best.name;
     let price = price + planner.volume_price(constraints, target, load.cores);

@@ -39,11 +39,13 @@ impl Balancer {
         if now_ms < self.elected_ms.saturating_add(ELECTION_PAUSE_MS) {
             return Vec::new();
         }
+
         let mode = state.balancer().mode;
         let mut ops = self.autoscaler.plan(state, loads, now_ms);
         if mode == BalancerMode::Off && state.waiting().next().is_none() {
             return ops;
         }
+
         let plan = balance(state, loads, now_ms, RebalanceTrigger::Automatic);
         ops.extend(plan.preemptions.into_iter().map(Op::Preempt));
         if mode == BalancerMode::Suggest {
@@ -54,6 +56,7 @@ impl Balancer {
                 chosen: plan.migrations,
             });
         }
+
         ops
     }
 

@@ -29,6 +29,7 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
             || topology_spread.iter().any(|rule| rule.strict)
     };
     let mut workloads = planner.rotated(migratable(state).filter(has_rules).collect(), 8);
+
     // When two tasks must be separated, the one with the lower priority migrates.
     workloads.sort_by_key(|workload| workload.spec.priority);
     for workload in workloads {
@@ -37,6 +38,7 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
             template.affinity.names_workloads() || !template.topology_spread.is_empty();
         let suspects =
             running(state, workload).filter(|(task, _)| has_neighbors || is_misplaced(state, task));
+
         for (task, node) in planner.rotated(suspects.collect(), 64) {
             if planner.is_done() {
                 return;
@@ -93,12 +95,15 @@ fn restore<'a>(
     if !planner.is_below_migration_limit(&node.name) {
         return;
     }
+
     let reason =
         format!("placement rule: {} no longer meets the task's rules: {broken}", node.name);
     let Err(why) = evict(planner, task, &reason) else { return };
+
     planner.record_blocked(task, |_| {
         format!("{} violates the task's placement rules ({broken}), but {why}", node.name)
     });
+
     if let PlacementBlocker::AntiAffinity { workload } = broken {
         let reason = format!(
             "placement rule: {} can't migrate off {} and has anti-affinity with {workload}",
@@ -108,6 +113,7 @@ fn restore<'a>(
             .state
             .tasks_on(&node.name)
             .filter(|other| other.id.workload == *workload && other.id != task.id);
+
         // Ignore conflicting tasks that can't migrate either; the violation was reported above.
         for other in avoided {
             let _ = evict(planner, other, &reason);
@@ -155,6 +161,7 @@ fn has_soft_rules(template: &Template) -> bool {
 /// migration was planned.
 fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     const TRIES: usize = 3;
+
     let is_calm = |task: &Task| {
         task.migration_history.recent(planner.now_ms) < RECENT_MIGRATIONS_MAX
             && !task.migration_history.is_placed_by_user(planner.now_ms)
@@ -164,16 +171,19 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
         .filter(|(task, node)| is_calm(task) && planner.is_below_migration_limit(&node.name))
         .collect();
     planner.spend(tasks.len() / 2);
+
     let any = Constraints::new(
         &planner.snapshot,
         &workload.name,
         TaskRequirements::of_spec(&workload.spec),
     );
+
     tasks.sort_by_cached_key(|(task, node)| {
         let backoff_ms = task.migration_history.backoff_ms(planner.now_ms);
         (Reverse(any.fit(&planner.snapshot, node)), backoff_ms, &node.name)
     });
     tasks.dedup_by_key(|(_, node)| &node.name);
+
     tasks.into_iter().take(TRIES).any(|(task, source)| {
         let Ok(constraints) = planner.check_migratable(task) else { return false };
         let here = constraints.fit(&planner.snapshot, source);
@@ -181,6 +191,7 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
         if is_best || planner.is_done() {
             return false;
         }
+
         let ranking = planner.rank(constraints);
         let better = better_node(planner, &ranking, here);
         better.is_some_and(|(target, there)| {
@@ -207,6 +218,7 @@ fn better_node<'a>(
                 && load.current_cpu_cost() == 0.0
                 && load.cost() < planner.min_price(load.cores)
         });
+
         let is_wanted = !consolidates || (there.siblings == 0 && snapshot.is_in_use(&node.name));
         let meets_rules_better = SoftRuleScore { siblings: here.siblings, ..*there } < here;
         *there < here
@@ -214,6 +226,7 @@ fn better_node<'a>(
             && after.is_none_or(|load| load.memory_share() <= COST_KNEE)
             && (meets_rules_better || (is_calm && is_wanted))
     };
+
     let usable = ranking.nodes().filter(|node| {
         planner.is_below_migration_limit(&node.name) && planner.accepts(constraints, node)
     });

@@ -48,6 +48,7 @@ fn drained(state: &State, node: &Node) -> Condition {
     if !node.is_ready() {
         return Condition::failed(DRAINED, "Lost", "the node was lost while it was being drained");
     }
+
     let is_active = |m: &&Migration| !m.is_finished() && (m.source == *name || m.target == *name);
     let DrainPlan { leaving, blocked, .. } = plan_drain(ClusterSnapshot::new(state), name);
     let left = format!("{} left to migrate from {name}", leaving.len());

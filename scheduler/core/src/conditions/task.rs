@@ -20,6 +20,7 @@ fn migratable(state: &State, task: &Task) -> Condition {
     if task.observed.phase != TaskPhase::Running {
         return Condition::unmet(MIGRATABLE, status(task), "");
     }
+
     match (check_allowed(state, task), &task.observed.migratability) {
         (Err(refusal), _) => Condition::unmet(MIGRATABLE, "NotAllowed", refusal.to_string()),
         (Ok(()), Migratability::Unknown) => Condition::unmet(MIGRATABLE, "Checking", ""),
@@ -79,6 +80,7 @@ fn ready(state: &State, task: &Task) -> Condition {
     if is_ready(state, task) {
         return Condition::met(READY, status(task), "");
     }
+
     if state.node_of(task).is_some_and(|node| !node.is_reachable()) && task.observed.is_ready() {
         return Condition::unmet(
             READY,
@@ -86,6 +88,7 @@ fn ready(state: &State, task: &Task) -> Condition {
             crate::place::waiting::reason(state, task),
         );
     }
+
     let reason = if task.restore.is_some() { "Restoring" } else { status(task) };
     let failure = suspension(task).or_else(|| final_exit(task));
     failure.unwrap_or_else(|| Condition::unmet(READY, reason, &task.observed.message))

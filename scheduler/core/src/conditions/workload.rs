@@ -58,6 +58,7 @@ impl<'a> WorkloadView<'a> {
         if self.ready_count() + self.excused_count() < self.wanted() {
             return Condition::unmet(READY, "TasksNotReady", self.progress());
         }
+
         if self
             .state
             .tasks_of(&self.workload.name)
@@ -66,11 +67,13 @@ impl<'a> WorkloadView<'a> {
             let message = format!("{}; waiting for surplus tasks to stop", self.progress());
             return Condition::unmet(READY, "ScalingDown", message);
         }
+
         let min_ready = self.workload.spec.update.min_ready.min(MIN_READY_LIMIT);
         if self.tasks.iter().any(|task| self.elapsed(task.observed.last_transition_ms) < min_ready)
         {
             return Condition::unmet(READY, "Stabilizing", "started; checking that it stays ready");
         }
+
         let reason = if self.ready_count() == self.wanted() { "AllReady" } else { "OthersReady" };
         Condition::met(READY, reason, self.progress())
     }
@@ -106,15 +109,18 @@ impl<'a> WorkloadView<'a> {
         let Some(run) = self.workload.run() else {
             return Condition::met(READY, "Scheduled", describe_next_run(self.workload));
         };
+
         let wanted = self.workload.spec.replicas;
         if run.ended_ms.is_some() {
             return Condition::met(READY, "Succeeded", format!("{wanted} of {wanted} succeeded"));
         }
+
         let succeeded = self
             .tasks
             .iter()
             .filter(|task| self.state.is_done(task) && has_succeeded(task))
             .count();
+
         Condition::unmet(
             READY,
             "Running",
@@ -137,6 +143,7 @@ impl<'a> WorkloadView<'a> {
         } else {
             ""
         };
+
         format!(
             "{updated} of {wanted} updated{settling}{}",
             self.replacement_blocker().unwrap_or_else(|| self.blocker())
@@ -210,6 +217,7 @@ fn rolled_back(workload: &Workload) -> Condition {
     if !matches!(origin, Some(RevisionOrigin::Rollback { .. })) {
         return Condition::unmet(ROLLED_BACK, "NoRollback", "");
     }
+
     // An automatic rollback directly follows the revision that failed.
     let failed = revision - 1;
     let why = revision_failure(workload, failed).map(describe_failure).unwrap_or_default();

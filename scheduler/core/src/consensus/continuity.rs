@@ -84,6 +84,7 @@ pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message)
             kind,
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
+
     let contains = |position: &LogPosition| own.identity.check_contains(Some(position)).is_ok();
     let applied = own.identity.position().map_or(0, |position| position.index);
     let is_foreign = header.sender.index <= applied && !contains(&header.sender);

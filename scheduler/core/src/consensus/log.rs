@@ -35,6 +35,7 @@ impl MemoryLog {
         if rest.peek().is_some_and(|first| first.index == covered + 1) {
             self.entries = rest.collect();
         }
+
         if let Some(stored) = hard_state {
             let commit = stored.commit.clamp(covered, self.last());
             self.hard_state = HardState { commit, term: stored.term.max(self.base.1), ..stored };
@@ -74,6 +75,7 @@ impl MemoryLog {
             first.index >= self.first() && first.index <= self.last() + 1,
             "appended entries must be contiguous with the log"
         );
+
         let kept = self.offset(first.index).unwrap_or(0);
         self.entries.truncate(kept);
         self.entries.extend_from_slice(entries);

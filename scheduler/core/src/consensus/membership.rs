@@ -33,12 +33,14 @@ impl RaftReplica {
         if self.raw.raft.has_pending_conf() {
             return Err(SubmitError::NotReady);
         }
+
         let MembershipChange::Remove { id, unavailable } = change else { return Ok(()) };
         // The state machine will refuse the change.
         let Ok(remaining) = self.state.members().with(change) else { return Ok(()) };
         let progress = |id: &u64| {
             self.raw.raft.prs().get(*id).filter(|one| one.state == ProgressState::Replicate)
         };
+
         // The scheduler that made the request may reach voters that the leader doesn't.
         let following: Vec<u64> = remaining
             .voters()
@@ -47,11 +49,13 @@ impl RaftReplica {
         if 2 * following.len() <= remaining.voters().count() {
             return Err(SubmitError::NotReady);
         }
+
         let successor = following.into_iter().max_by_key(|id| progress(id).map(|one| one.matched));
         if let Some(successor) = successor.filter(|_| *id == self.id()) {
             self.transfer_leader(successor);
             return Err(SubmitError::NotReady);
         }
+
         Ok(())
     }
 
@@ -67,6 +71,7 @@ impl RaftReplica {
             })
         };
         let learner = self.state.members().learners().find(has_caught_up);
+
         if let Some(id) = learner {
             let op = Op::ChangeMembership(MembershipChange::Promote { id });
             // The next tick tries again.
@@ -80,11 +85,13 @@ impl RaftReplica {
         for change in &changes {
             self.raw.apply_conf_change(change).map_err(FatalError::Membership)?;
         }
+
         // A scheduler can be elected while its own removal is in the log. raft-rs would let it
         // remain the leader.
         if self.raw.raft.state == StateRole::Leader && !self.raw.raft.promotable() {
             self.raw.raft.become_follower(self.term(), raft::INVALID_ID);
         }
+
         Ok(!changes.is_empty())
     }
 }

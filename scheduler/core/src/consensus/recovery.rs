@@ -68,6 +68,7 @@ impl RaftReplica {
         if self.leader().is_some() {
             return Err(StartError::HasLeader);
         }
+
         // The last entries may have been committed, and acknowledged, without this replica hearing
         // of it.
         let mut state = self.state.clone();
@@ -76,6 +77,7 @@ impl RaftReplica {
             state.identity_mut().record(leadership_of(entry), entry.index);
             apply(&mut state, entry.index, &command_of(entry)?);
         }
+
         self.continue_alone(Backup { state, term: self.term() }, address, now_ms)
     }
 

@@ -76,6 +76,7 @@ pub fn options(own: &str) -> String {
     } else {
         "\tservers {\n\t\tprotocols h1 h2\n\t}\n"
     };
+
     format!(
         "{{\n\tadmin off\n\tpersist_config off\n\tskip_install_trust\n{servers}{}}}\n",
         indented(own, 1)
@@ -101,9 +102,11 @@ impl Site<'_> {
             TlsMode::Internal => format!("https://{host} {{\n\ttls internal\n"),
             TlsMode::None => format!("http://{host} {{\n"),
         };
+
         for (i, (workload, route)) in self.routes.iter().enumerate() {
             let prefix = prefix(route);
             let body = indented(&handler(workload, route, self.state.cidr().resolver()), 2);
+
             // Caddy keeps the order of matchers that have two paths.
             let exact = if prefix.is_empty() { "/" } else { prefix };
             let _ = write!(
@@ -111,6 +114,7 @@ impl Site<'_> {
                 "\t@route{i} path {exact} {prefix}/*\n\thandle @route{i} {{\n{body}\t}}\n"
             );
         }
+
         text + "\thandle {\n\t\trespond 404\n\t}\n}\n" + &self.redirect().unwrap_or_default()
     }
 
@@ -152,6 +156,7 @@ fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> Str
     if route.strip_prefix && !prefix(route).is_empty() {
         let _ = writeln!(text, "uri strip_prefix {}", prefix(route));
     }
+
     let Some(port) = route.port else {
         // Within `route`, the redirect comes after the prefix has been stripped.
         return format!(
@@ -159,6 +164,7 @@ fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> Str
             route.redirect.as_deref().unwrap_or_default().trim_end_matches('/')
         );
     };
+
     let name = namespace::absolute(workload.name.as_str(), dray_model::ingress::NAMESPACE);
     let fallback =
         workload.service_ip.map(|address| format!("{address}:{port} ")).unwrap_or_default();
@@ -166,11 +172,13 @@ fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> Str
         BackendProtocol::Http => "",
         BackendProtocol::Grpc => "\t\tversions h2c\n",
     };
+
     let policy = match workload.spec.session_affinity {
         SessionAffinity::None => "",
         SessionAffinity::ClientIp => "\tlb_policy ip_hash\n",
     };
     let refresh_ms = TASKS_REFRESH_INTERVAL.as_millis();
+
     format!(
         "{text}reverse_proxy {fallback}{{\n\tdynamic a tasks.{name}. {port} {{\n\t\trefresh {refresh_ms}ms\n\t\tversions ipv4\n\
          \t\tresolvers tcp/{resolver}:53\n\t}}\n{policy}\

@@ -23,11 +23,13 @@ pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
     if is_complete || witness_sets.is_full() {
         return None;
     }
+
     let others =
         state.nodes().values().filter(|node| is_fit(node) && !witness_sets.contains(&node.name));
     let mut others: Vec<(u64, &NodeName)> =
         others.map(|node| (digest(node.name.as_str().as_bytes()), &node.name)).collect();
     others.sort_unstable();
+
     let members = retained.into_iter().chain(others.into_iter().map(|(_, name)| name));
     let members: BTreeSet<NodeName> = members.take(WITNESS_COUNT).cloned().collect();
     (!members.is_empty() && !members.iter().eq(witness_sets.current())).then_some(members)
@@ -56,6 +58,7 @@ mod tests {
         for number in 4..=40 {
             testing::join(&mut state, number);
         }
+
         let chosen = propose(&state).unwrap();
         assert_eq!(chosen.len(), WITNESS_COUNT);
         assert!(
@@ -63,16 +66,19 @@ mod tests {
                 .iter()
                 .all(|name| chosen.contains(&name.parse().unwrap()))
         );
+
         testing::run(&mut state, Op::ChooseWitnesses { members: chosen.clone() }).unwrap();
         assert_eq!(propose(&state), None);
         let lost: NodeName = "node-2".parse().unwrap();
         let session = state.session(&lost).unwrap();
         testing::run(&mut state, Op::MarkNodeLost { node: lost.clone(), session }).unwrap();
+
         let next = propose(&state).unwrap();
         assert_eq!(
             (next.len(), next.intersection(&chosen).count()),
             (WITNESS_COUNT, WITNESS_COUNT - 1)
         );
+
         assert!(!next.contains(&lost));
     }
 }

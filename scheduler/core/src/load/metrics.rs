@@ -58,29 +58,35 @@ impl Metrics {
         if self.nodes.get(name).is_some_and(|last| now_ms < last.at_ms + REPORT_GAP_MS) {
             return arrived;
         }
+
         usage.tasks.retain(|task, _| state.usage(name).tasks.contains(task));
         usage.clamp(capacity);
         let is_saturated = usage.is_saturated(capacity);
         let total = usage.total();
+
         let recall = |history: Option<UsageHistory>| {
             let mut history = history.unwrap_or_else(|| UsageHistory::before(now_ms));
             history.clamp(capacity);
             history
         };
+
         for (task, used) in usage.tasks {
             let new = || (name.clone(), recall(remembered.tasks.remove(&task)).into());
             let (reporter, history) = self.tasks.entry(task.clone()).or_insert_with(new);
             history.record(used, is_saturated, now_ms);
+
             if reporter != name {
                 *reporter = name.clone();
                 history.clamp(capacity);
                 arrived.tasks.insert(task, UsageHistory::clone(history));
             }
         }
+
         let mut other =
             self.nodes.remove(name).map_or_else(|| recall(remembered.other), |last| last.other);
         other.record(usage.other, false, now_ms);
         self.nodes.insert(name.clone(), LastReport { at_ms: now_ms, is_saturated, total, other });
+
         arrived
     }
 
@@ -133,11 +139,13 @@ impl Metrics {
             Some((node.name.clone(), load))
         };
         let mut nodes: BTreeMap<_, _> = state.nodes().values().filter_map(node_load).collect();
+
         #[expect(
             clippy::disallowed_types,
             reason = "iteration order isn't used, and the map is queried once per task"
         )]
         let mut by_name: std::collections::HashMap<_, _> = nodes.iter_mut().collect();
+
         // Both maps are sorted by task ID, so they can be merged without lookups.
         let mut histories = self.tasks.iter().peekable();
         let task_load = |task: &Task| {
@@ -147,6 +155,7 @@ impl Metrics {
                 task.migration.and_then(|id| state.migration(id)).filter(|m| m.is_undecided());
             let node = by_name.get_mut(migration.map(|m| &m.target).or(task.node.as_ref())?)?;
             let mut demand = demand(history, node.memory_bytes, now_ms);
+
             // Most tasks barely grow, so skip the costly limit lookup for them.
             if demand.memory_bytes
                 > history.last.unreclaimable_bytes as f32 + 0.01 * node.memory_bytes
@@ -154,6 +163,7 @@ impl Metrics {
                 demand.memory_bytes =
                     demand.memory_bytes.min(memory_limit(state, task).unwrap_or(f32::MAX));
             }
+
             node.demand.add(&demand, 1.0);
             Some((
                 task.id.clone(),
@@ -164,6 +174,7 @@ impl Metrics {
                 },
             ))
         };
+
         let mut tasks = Vec::with_capacity(self.tasks.len());
         tasks.extend(
             state
@@ -173,6 +184,7 @@ impl Metrics {
                 .filter(|task| is_running(task))
                 .filter_map(task_load),
         );
+
         ClusterLoad { nodes, tasks, last_migration: state.migrations().keys().next_back().copied() }
     }
 

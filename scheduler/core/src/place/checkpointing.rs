@@ -33,9 +33,11 @@ pub(crate) fn check(
     let unfit =
         |problem| Refusal::CannotCheckpoint { task: id.clone(), node: node.name.clone(), problem };
     check_can_dump(node).map_err(unfit)?;
+
     if let Some(base) = base {
         check_base(state, id, base)?;
     }
+
     let params = checkpoint_params(&workload.spec.migration, &node.info.capabilities);
     Ok(CheckpointPlan { node: node.name.clone(), params })
 }
@@ -48,12 +50,14 @@ pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeNa
         task,
         task.migration.or_else(|| pending_postcopy(state, &task.id)),
     )?;
+
     if task.observed.phase != TaskPhase::Running && state.is_ready(node) {
         return Err(Refusal::NothingToCheckpoint {
             task: task.id.clone(),
             phase: task.observed.phase,
         });
     }
+
     Ok(node)
 }
 
@@ -68,8 +72,10 @@ fn check_base(state: &State, task: &TaskId, name: &CheckpointName) -> Result<(),
         let of = base.subject.task.clone();
         return Err(Refusal::ForeignBase { base: name.clone(), of, task: task.clone() });
     }
+
     if chain(state, base).count() >= CHAIN_MAX {
         return Err(Refusal::ChainTooLong { base: name.clone() });
     }
+
     Ok(())
 }

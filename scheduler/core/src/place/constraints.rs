@@ -65,6 +65,7 @@ impl Constraints {
                 .filter(move |other| list(&other.spec.template.affinity).contains(workload))
                 .map(|other| other.name.clone())
         };
+
         let avoided = needs
             .affinity
             .away_from
@@ -72,6 +73,7 @@ impl Constraints {
             .cloned()
             .chain(naming(|rules| &rules.away_from))
             .collect();
+
         let followers = naming(|rules| &rules.with).collect();
         let can_be_joined = |task: &Task| {
             let stays = state.node_of(task).is_some_and(|node| !node.draining);
@@ -81,6 +83,7 @@ impl Constraints {
             snapshot.adds(partner) || state.tasks_of(partner).any(can_be_joined)
         };
         let partners = needs.affinity.with.iter().filter(runs).cloned().collect();
+
         let demand = Demand::steady(Reservation::of_requests(needs.amounts).weight);
         let mut new = Constraints {
             needs,
@@ -93,6 +96,7 @@ impl Constraints {
         };
         let rules = new.needs.topology_spread.iter();
         new.domains = rules.map(|rule| (rule.clone(), new.count_domains(snapshot, rule))).collect();
+
         new
     }
 
@@ -111,6 +115,7 @@ impl Constraints {
             *is_open = *is_open
                 || (node.is_schedulable() && check_node_matches(&self.needs, node).is_ok());
         }
+
         domains.retain(|_, (_, is_open)| *is_open);
         domains.into_iter().map(|(value, (count, _))| (value.clone(), count)).collect()
     }
@@ -166,10 +171,12 @@ impl Constraints {
             .node(task.nominated_node.as_ref().filter(|name| !snapshot.is_silent(name))?)?;
         snapshot.remove_stopping();
         self.check(snapshot, node, Horizon::AfterDepartures).ok()?;
+
         let when = self
             .check(snapshot, node, Horizon::Now)
             .map_or(Horizon::AfterDepartures, |()| Horizon::Now);
         self.reserve(snapshot, &node.name);
+
         Some((&node.name, when))
     }
 
@@ -186,22 +193,26 @@ impl Constraints {
         if node.is_ready() {
             self.check_probes(snapshot, node)?;
         }
+
         feasible_with(&self.needs, node, snapshot.free(node, when))?;
         if let Some((_, other)) =
             self.needs.device_clashes.iter().find(|(name, _)| *name == node.name)
         {
             return Err(PlacementBlocker::DeviceNumbers { task: other.clone() });
         }
+
         for (resource, &needs) in &self.needs.counted {
             let free = snapshot.free_count(node, resource, when);
             if needs > free {
                 return Err(PlacementBlocker::Counted { resource: resource.clone(), needs, free });
             }
         }
+
         // A pinned task starts on its node regardless of neighbors, and migrates from there.
         if self.needs.pinned.is_none() {
             self.check_neighbors(snapshot, node, when)?;
         }
+
         let load = snapshot.load(&node.name).filter(|_| self.needs.source_node.is_some());
         match load
             .map(|load| load.memory_headroom_bytes())
@@ -294,12 +305,14 @@ impl Constraints {
         if self.needs.pinned.is_some() {
             return Ok(());
         }
+
         let is_missing = |partner: &&WorkloadName| {
             self.others(snapshot, &node.name, partner, Horizon::AfterDepartures) == 0
         };
         if let Some(workload) = self.partners.iter().find(is_missing) {
             return Err(PlacementBlocker::Affinity { workload: workload.clone() });
         }
+
         for (rule, counts) in self.domains.iter().filter(|(rule, _)| rule.strict) {
             let unlabeled = || PlacementBlocker::Label { label: rule.key.clone() };
             let value = node.info.labels.get(&rule.key).ok_or_else(unlabeled)?;
@@ -307,6 +320,7 @@ impl Constraints {
                 return Err(PlacementBlocker::Skew { key: rule.key.clone() });
             }
         }
+
         Ok(())
     }
 
@@ -320,6 +334,7 @@ impl Constraints {
             Some(value) => counts.get(value).copied().unwrap_or(0),
             None => u32::MAX.into(),
         };
+
         SoftRuleScore {
             unmet_preferences: self
                 .needs

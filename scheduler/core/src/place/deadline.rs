@@ -57,6 +57,7 @@ pub(super) fn unlimited<'a>(
         is_late: false,
         trusts_preflight: true,
     };
+
     tasks.into_iter().map(slot).collect()
 }
 
@@ -80,6 +81,7 @@ pub(super) fn schedule<'a>(
     slots.sort_by_key(|slot| {
         (slot.task.migration.is_none(), Reverse(state.priority_of(slot.task)), slot.transfer)
     });
+
     // A tenth is kept for the last task's freeze and for errors of the estimates.
     let mut spare = left - left / 10;
     for slot in &mut slots {
@@ -87,6 +89,7 @@ pub(super) fn schedule<'a>(
         let spent = Duration::from_millis(
             started.map_or(0, |started| now_ms.saturating_sub(started.at_ms)),
         );
+
         // Pre-copy may send everything twice, and post-copy little more than once.
         let precopy = (None, 2 * slot.transfer);
         let postcopy = allows_postcopy(&policy(slot.task))
@@ -100,6 +103,7 @@ pub(super) fn schedule<'a>(
             None => slot.is_late = true,
         }
     }
+
     let count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
     for slot in &mut slots {
         // The blocker may be a long freeze, which these overrides allow.
@@ -109,6 +113,7 @@ pub(super) fn schedule<'a>(
         slot.overrides =
             MigrationOverrides { mode: slot.overrides.mode, ..within(&policy(slot.task), timeout) };
     }
+
     slots.sort_by_key(|slot| slot.is_late);
     slots
 }

@@ -89,6 +89,7 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
     blockers.extend(
         checkpoints_to_copy(state, node).map(|checkpoint| (checkpoint.subject.task.clone(), None)),
     );
+
     let rates = LinkRates::of(state);
     for slot in time_slots(&snapshot, node, state.clock_ms()) {
         let task = slot.task.id.clone();
@@ -102,14 +103,17 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
         }
         plan.fallbacks.extend(fallback(&slot, how).map(|how| (task, how)));
     }
+
     for (task, blocker) in blockers {
         match blocker {
             None => plan.leaving.push(task),
             Some(reason) => plan.blocked.push(BlockedTask { task, reason }),
         }
     }
+
     plan.blocked.sort_by(|one, other| one.task.cmp(&other.task));
     plan.leaving.sort();
+
     // A slot can appear more than once if it has detached volumes.
     plan.leaving.dedup();
     plan
@@ -199,6 +203,7 @@ fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<
         };
         Some(format!("volume {} can't be migrated: {why}", group.first().id))
     };
+
     idle.map(|group| (group.first().id.task.clone(), blocker(&group))).collect()
 }
 
@@ -214,6 +219,7 @@ fn check_leaves(
     if idle_departure(snapshot, slot.task).is_some() {
         return Ok(None);
     }
+
     check_disruption_budget(snapshot.state(), slot.task)?;
     match departure(snapshot, slot) {
         Ok((how, target)) => {
@@ -240,6 +246,7 @@ pub(crate) fn departure(
     let restart = |why: String| {
         restart_target(snapshot, task).map(|target| (Departure::Restart(why), target))
     };
+
     let known_blocker = if slot.trusts_preflight { check_preflight(task) } else { Ok(()) };
     let check =
         || check_migration(snapshot, request).and_then(|feasible| known_blocker.map(|()| feasible));
@@ -291,6 +298,7 @@ fn is_transient(state: &State, task: &Task, refusal: &Refusal) -> bool {
             | Refusal::BeingCheckpointed { .. }
             | Refusal::NotRunning { phase: TaskPhase::Preparing, .. }
     );
+
     // A task that never migrates is refused for that reason first.
     let is_stopping =
         task.desired == DesiredState::Stop && state.node_of(task).is_some_and(Node::is_ready);
@@ -312,6 +320,7 @@ fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeNam
     {
         return None;
     }
+
     let ranking = Ranking::new(snapshot, start_constraints(snapshot, task, spec));
     ranking.nodes().next().map(|node| node.name.clone())
 }
@@ -328,6 +337,7 @@ fn checkpoint_base(state: &State, task: &Task) -> Option<CheckpointName> {
     };
     let has_failed = own()
         .any(|c| c.is_by_drain() && c.failure.is_some() && c.created_ms >= node.draining_since_ms);
+
     let last = own()
         .filter(|c| c.is_ready() && c.epoch == task.epoch && !c.deleted)
         .max_by_key(|c| c.created_ms)?;

@@ -73,11 +73,13 @@ pub(crate) fn check_allowed(state: &State, task: &Task) -> Result<(), Refusal> {
     if task.paused {
         return Err(Refusal::Paused { task: id() });
     }
+
     check_can_dump(node).map_err(|problem| Refusal::SourceUnfit {
         task: id(),
         node: node.name.clone(),
         problem,
     })?;
+
     let mut paths = template.containers.iter().flat_map(|container| &container.host_paths);
     paths.find(|host| node.info.capabilities.share_at(&host.path).is_none()).map_or(
         Ok(()),
@@ -174,12 +176,15 @@ pub(crate) fn check_migrations(
             TargetSelection::Best => None,
         };
         let feasible = check_migration(&snapshot, MigrationRequest { task, target, overrides })?;
+
         if let (TargetSelection::Chosen(_), None) = (selection, target) {
             return Err(Refusal::Stale { what: format!("no node can run {task}") });
         }
+
         snapshot.state().task(task).inspect(|task| snapshot.migrate(task, &feasible.target));
         Ok((task.clone(), feasible))
     };
+
     tasks.iter().map(check).collect()
 }
 
@@ -215,12 +220,14 @@ fn check_task<'a>(
     if policy.mode == MigrationMode::Never {
         return Err(Refusal::NotMigratable { task: id() });
     }
+
     let source = state.require_node(check_undisturbed(state, task, task.migration)?)?;
     let unfit = |problem| Refusal::SourceUnfit { task: id(), node: source.name.clone(), problem };
     check_can_dump(source).map_err(unfit)?;
     if task.observed.phase != TaskPhase::Running {
         return Err(Refusal::NotRunning { task: id(), phase: task.observed.phase });
     }
+
     Ok(source)
 }
 
@@ -248,6 +255,7 @@ pub(super) fn check_undisturbed<'a>(
     if let Some(taking) = in_progress(state, &task.id) {
         return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
     }
+
     Ok(node)
 }
 
@@ -270,12 +278,14 @@ fn check_target<'a>(
     if constraints.needs.source_node.as_ref() == Some(target) {
         return Err(Refusal::AlreadyOnNode { task: task.clone(), node: target.clone() });
     }
+
     let unfit = |blocker| Refusal::TargetUnfit {
         task: task.clone(),
         node: target.clone(),
         problem: blocker,
     };
     constraints.check(snapshot, node, Horizon::Now).map_err(unfit)?;
+
     Ok(node)
 }
 
@@ -318,6 +328,7 @@ mod tests {
             ] {
                 testing::run(&mut state, op).unwrap();
             }
+
             state.edit_task(task, |task| task.observed.phase = TaskPhase::Running);
         }
 

@@ -21,6 +21,7 @@ pub(super) fn migration_params(
             best_tracking(source, target)
         }
     };
+
     MigrationParams {
         mode: policy.mode,
         dirty_tracking,
@@ -45,10 +46,12 @@ pub(crate) fn checkpoint_params(policy: &MigrationPolicy, node: &Capabilities) -
         MigrationMode::PreCopy | MigrationMode::PostCopy => MigrationMode::PreCopy,
         MigrationMode::StopCopy => MigrationMode::StopCopy,
     };
+
     let on_timeout = match policy.on_timeout {
         OnTimeout::Cancel => OnTimeout::Cancel,
         OnTimeout::Force | OnTimeout::PostCopy => OnTimeout::Force,
     };
+
     // A checkpoint reports no progress.
     let timeout = policy.timeout.or(Some(MigrationPolicy::STALL_TIMEOUT));
     migration_params(
@@ -79,12 +82,14 @@ pub(super) fn check_target(
     if target.criu.is_empty() {
         return Err(PlacementBlocker::NoCriu);
     }
+
     if is_older(&target.criu, &source.criu) {
         return Err(PlacementBlocker::OlderCriu {
             has: target.criu.clone(),
             needs: source.criu.clone(),
         });
     }
+
     let mut lacks = source.cpu_features.missing_on(&target.cpu_features);
     lacks.truncate(LISTED_FEATURES_MAX);
     if !lacks.is_empty() {
@@ -93,6 +98,7 @@ pub(super) fn check_target(
     if restore.precopy && best_tracking(source, target) == DirtyTracking::None {
         return Err(PlacementBlocker::NoDirtyTracking);
     }
+
     Ok(())
 }
 
@@ -121,11 +127,13 @@ mod tests {
     #[test]
     fn picks_best_common_engine_unless_stop_copy() {
         use DirtyTracking::{None, SoftDirty, WriteProtect};
+
         let both = node("4.2.1", &[SoftDirty, WriteProtect], &[]);
         let old = node("4.2.1", &[SoftDirty], &[]);
         let bare = node("4.2.1", &[], &[]);
         let auto = MigrationPolicy::default();
         let stop = MigrationPolicy { mode: MigrationMode::StopCopy, ..auto.clone() };
+
         for (policy, source, target, dirty_tracking) in [
             (&auto, &both, &both, WriteProtect),
             (&auto, &both, &old, SoftDirty),
@@ -177,6 +185,7 @@ mod tests {
             check(&source, &node("4.2.1", &[], &["sse"]), false),
             refused("node lacks CPU features of the source: avx, avx512f")
         );
+
         assert_eq!(
             check(&source, &source, true),
             refused(

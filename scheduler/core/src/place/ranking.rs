@@ -74,6 +74,7 @@ impl<'a> Ranking<'a> {
                 Err(blocker) => tally.count(&node.name, blocker),
             }
         }
+
         Ranking { constraints, nodes: fit.into_iter().collect(), tally }
     }
 
@@ -89,11 +90,13 @@ impl<'a> Ranking<'a> {
         if self.nodes.first_key_value()?.0.is_silent {
             return None;
         }
+
         let (_, node) = self.nodes.pop_first()?;
         self.constraints.reserve(snapshot, &node.name);
         if let Ok(next) = score(snapshot, node, &self.constraints) {
             self.nodes.insert(next, node);
         }
+
         Some(node.name.clone())
     }
 
@@ -118,6 +121,7 @@ fn score<'a>(
         .reserved(&node.name, Horizon::Now)
         .plus(Reservation::of_requests(needs.amounts))
         .permille(node.info.allocatable());
+
     // A node that has just become hot has little of that in its history.
     let cost = |load: &NodeLoad| load.cost().max(load.current_cpu_cost());
     let counted = needs.counted.iter().filter(|(_, count)| **count > 0);

@@ -48,6 +48,7 @@ pub(crate) fn replacement(
         let can_migrate = check_migration(snapshot, request).is_ok()
             && check_preflight(task).is_ok()
             && task.migration_history.backoff_ms(snapshot.now_ms()) == 0;
+
         return Ok(if can_migrate {
             Replacement::Migrate(target)
         } else {

@@ -82,6 +82,7 @@ impl Room {
         {
             snapshot.migrate(task, target);
         }
+
         for victim in self.victims.iter().filter_map(|id| state.task(id)) {
             snapshot.remove(victim);
         }
@@ -107,6 +108,7 @@ impl Room {
             let Err(blocker) = constraints.check(&trial, node, Horizon::AfterDepartures) else {
                 return Some(room);
             };
+
             let mut others = displaceable(&trial, constraints, node, &blocker);
             others.retain(|other| {
                 other.id != task.id
@@ -129,6 +131,7 @@ impl Room {
                 room.victims.push(victim.id.clone());
             }
         }
+
         None
     }
 }

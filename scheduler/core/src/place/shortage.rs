@@ -38,11 +38,13 @@ pub(crate) fn capacity_warning(
             None => missing = missing.saturating_sub(1),
         }
     }
+
     let mut tally = FilterSummary::default();
     for node in state.nodes().values() {
         if missing == 0 {
             break;
         }
+
         let mut free = state.free(node).plus(freed.get(&node.name).copied().unwrap_or_default());
         while missing > 0 {
             if let Err(blocker) = feasible_with(&needs, node, free) {
@@ -54,6 +56,7 @@ pub(crate) fn capacity_warning(
             missing = if needs.amounts == ResourceAmounts::default() { 0 } else { missing - 1 };
         }
     }
+
     match missing {
         0 => None,
         all if all == wanted => {
@@ -83,9 +86,11 @@ pub(crate) fn rule_warnings(
              {key}=a`"
         ));
     }
+
     for rule in affinity.preferred().filter(|rule| no_node(&|info| rule.selects(&info.labels))) {
         warnings.push(format!("affinity.nodes: no node matches `{rule}`"));
     }
+
     for (resource, amount) in counted_resources {
         if no_node(&|info| info.capabilities.counted.get(resource).unwrap_or(&0) >= amount) {
             warnings.push(format!(
@@ -94,6 +99,7 @@ pub(crate) fn rule_warnings(
             ));
         }
     }
+
     for other in affinity.with.union(&affinity.away_from).filter(|other| *other != name) {
         let Some(theirs) = state.workload(other).map(|other| &other.spec.template.affinity) else {
             if !state.expects_workload(other) {
@@ -103,6 +109,7 @@ pub(crate) fn rule_warnings(
             }
             continue;
         };
+
         let mut pairs =
             [(affinity, other, theirs, name), (theirs, name, affinity, other)].into_iter();
         if pairs.any(|(one, partner, two, avoided)| {
@@ -114,6 +121,7 @@ pub(crate) fn rule_warnings(
             ));
         }
     }
+
     if let Some(policy) = spec.autoscaling.filter(|_| spec.replicas > 0) {
         let bounded = policy.clamp(spec.replicas);
         let target = policy.target_cpu;
@@ -123,6 +131,7 @@ pub(crate) fn rule_warnings(
                  minReplicas or maxReplicas instead"
             ));
         }
+
         if no_node(&|info| info.capacity.cpu_millis >= target.0) {
             warnings.push(format!(
                 "autoscaling.targetCpu: no node has {target} CPUs; specify an amount such as \
@@ -130,6 +139,7 @@ pub(crate) fn rule_warnings(
             ));
         }
     }
+
     let nodes = state.nodes().len();
     if affinity.away_from.contains(name) && spec.replicas as usize > nodes {
         warnings.push(format!(
@@ -138,5 +148,6 @@ pub(crate) fn rule_warnings(
             spec.replicas
         ));
     }
+
     warnings
 }

@@ -62,6 +62,7 @@ impl<'a> ClusterSnapshot<'a> {
                 leaving.entry(migration.source.clone()).or_default().add(state.claim(task));
             }
         }
+
         let mut snapshot = ClusterSnapshot {
             state,
             loads,
@@ -75,18 +76,21 @@ impl<'a> ClusterSnapshot<'a> {
             failed_searches: 0,
             now_ms: state.clock_ms(),
         };
+
         // The loads may be a few seconds old, so account for migrations started since.
         let later = state
             .migrations()
             .values()
             .rev()
             .take_while(|m| !loads.tasks.is_empty() && Some(m.id) > loads.last_migration);
+
         for migration in later.filter(|m| m.phase != MigrationPhase::Aborted) {
             if let Some(measured) = loads.task(&migration.task) {
                 snapshot.update_load(&migration.source, |load| load.without(&measured.demand));
                 snapshot.update_load(&migration.target, |load| load.with(&measured.demand));
             }
         }
+
         snapshot
     }
 
@@ -156,6 +160,7 @@ impl<'a> ClusterSnapshot<'a> {
         if std::mem::replace(&mut self.has_removed_stopping, true) {
             return;
         }
+
         let state = self.state;
         let tasks = state.unsettled().flat_map(|workload| state.tasks_of(&workload.name));
         let stops = |task: &&Task| {

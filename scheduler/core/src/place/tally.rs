@@ -32,6 +32,7 @@ impl FilterSummary {
             .entry(summary_item(&blocker))
             .or_insert_with(|| (0, blocker.clone(), node.clone()));
         entry.0 += 1;
+
         if blocker.free() > entry.1.free() {
             entry.1 = blocker;
             entry.2 = node.clone();
@@ -108,6 +109,7 @@ impl fmt::Display for FilterSummary {
         if self.nodes == 0 {
             return write!(f, "no nodes available");
         }
+
         let items =
             self.kinds.iter().map(|((_, text), (count, blocker, node))| match blocker.free() {
                 Some(_) if *count == 1 => format!("1 {blocker} on {node}"),
@@ -132,11 +134,13 @@ mod tests {
         };
         let mut tally = FilterSummary::default();
         assert_eq!(tally.to_string(), "no nodes available");
+
         for (node, blocker) in
             [("a", memory(16)), ("b", PlacementBlocker::Cordoned), ("c", memory(32))]
         {
             tally.count(&node.parse().unwrap(), blocker);
         }
+
         assert_eq!(
             tally.to_string(),
             "0/3 nodes: 1 cordoned, 2 insufficient memory (needs 64Mi, 32Mi free) at best, on c"

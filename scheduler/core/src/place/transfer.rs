@@ -54,11 +54,13 @@ impl VolumeTransfer {
                 copy.is_up_to_date =
                     volume.replica.as_ref() == Some(replica) && replica.at_ms.is_some();
             }
+
             // The base of a running migration may be new.
             for base in volume.bases.iter().filter(|base| base.unused_since_ms.is_some()) {
                 copies.entry(base.node.clone()).or_default();
             }
         }
+
         Self { used_bytes: used_bytes.min(size_bytes), copies }
     }
 

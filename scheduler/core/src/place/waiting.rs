@@ -34,10 +34,12 @@ impl<'a> PendingReasons<'a> {
                     resume`"
                 .into();
         }
+
         if !self.state.is_waiting(task) {
             return unreachable_reason(self.state, task)
                 .unwrap_or_else(|| task.observed.message.clone());
         }
+
         self.pending(task).unwrap_or_else(|| task.observed.message.clone())
     }
 
@@ -52,6 +54,7 @@ impl<'a> PendingReasons<'a> {
         let is_common =
             !is_pinned && task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
         let explain = || pending_reason(self.state, task);
+
         if is_common {
             self.common.entry(&task.id.workload).or_insert_with(explain).clone()
         } else {
@@ -99,6 +102,7 @@ fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
         } else {
             format!("if the machine is off, run `clusterctl node off {name}`, and then ")
         };
+
         return Some(format!(
             "{name} is lost; {first}run `clusterctl volume failover {:#}` to use the replica on \
              {replica}",
@@ -141,18 +145,21 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     if let Some(checkpoint) = &task.suspended {
         return Some(suspended_reason(state, checkpoint));
     }
+
     let workload = state.workload(&task.id.workload)?;
     if let Some(job) =
         workload.spec.job.as_ref().filter(|_| remaining_parallelism(state, workload) == Some(0))
     {
         return Some(format!("queued: the job's parallelism is {}", job.parallelism));
     }
+
     let needs = TaskRequirements::to_start(
         state,
         &task.id,
         &workload.spec,
         &start_source(state, task, workload),
     );
+
     if let Some(pinned) = needs.pinned.as_ref().filter(|pinned| !state.is_ready(&pinned.node)) {
         let volume = pinned.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
         let failover = failover_hint(state, task).unwrap_or_default();
@@ -160,9 +167,11 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
         let volume = volume.unwrap_or_default();
         return Some(format!("waiting for {node}, which is lost{volume}{failover}"));
     }
+
     if let Some(node) = moving_to(state, task) {
         return Some(format!("waiting for its volumes to move to {node}"));
     }
+
     let mut snapshot = ClusterSnapshot::new(state);
     let constraints = Constraints::new(&snapshot, &workload.name, needs);
     let waits_for = |node| format!("waiting for tasks to leave {node}");
@@ -172,10 +181,12 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     if state.nodes().values().any(|node| constraints.check(&snapshot, node, Horizon::Now).is_ok()) {
         return None;
     }
+
     snapshot.remove_stopping();
     if let Some(node) = constraints.reserve_after_departures(&mut snapshot) {
         return Some(waits_for(node));
     }
+
     let volume = constraints.needs.pinned.as_ref().and_then(|pinned| pinned.volume.as_ref());
     let remedy = volume.map(|volume| {
         format!("; run `clusterctl volume move {volume:#} --to NODE` to start it on another node")
@@ -200,6 +211,7 @@ fn failover_hint(state: &State, task: &Task) -> Option<String> {
         }
         Err(blocker) => blocker,
     };
+
     let remedy = match blocker {
         FailoverBlocker::TooFarBehind { .. } | FailoverBlocker::NeedsConsent { .. } => {
             format!("; run `clusterctl volume failover {:#}` to accept the data loss", task.id)
@@ -219,6 +231,7 @@ fn suspended_reason(state: &State, checkpoint: &CheckpointName) -> String {
              {checkpoint:#}` to resume it"
         );
     }
+
     format!(
         "stopped by checkpoint {checkpoint}, which was deleted; restore another checkpoint of the \
          task, or scale its workload down and up again"

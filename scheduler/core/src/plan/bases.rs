@@ -21,6 +21,7 @@ pub(super) fn plan_discards(state: &State, now_ms: u64, plan: &mut Plan) {
                 .filter_map(|base| Some((base.unused_since_ms?, volume, state.node(&base.node)?))),
         );
     }
+
     unused.sort_by_key(|(since_ms, ..)| Reverse(*since_ms));
 
     let mut free_bytes = BTreeMap::new();

@@ -56,6 +56,7 @@ pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
     for orphan in policy_checkpoints(state).filter(|c| !has_current_task(state, c)) {
         delete(orphan, format!("task {} no longer exists", orphan.subject.task));
     }
+
     let all = checkpoints_by_task(state);
     for (task, policy) in tasks_with_policy(state) {
         let made = all.get(&task.id).into_iter().flatten();
@@ -101,9 +102,11 @@ fn checkpoints_by_task(state: &State) -> PolicyCheckpoints<'_> {
     for c in own {
         made.entry(&c.subject.task).or_default().push(c);
     }
+
     for all in made.values_mut() {
         all.sort_unstable_by_key(|c| (c.created_ms, &c.name));
     }
+
     made
 }
 
@@ -134,6 +137,7 @@ fn plan_next(
     if check(state, &task.id, base.as_ref()).is_err() {
         return false;
     }
+
     let op = Op::CreateCheckpoint(CheckpointRequest {
         task: task.id.clone(),
         name: None,
@@ -142,6 +146,7 @@ fn plan_next(
         origin: CheckpointOrigin::Policy,
     });
     plan.push_for(&task.id, op, "due by the workload's checkpoint policy");
+
     true
 }
 

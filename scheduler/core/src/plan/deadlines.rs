@@ -28,14 +28,17 @@ pub(super) fn plan_timeouts(state: &State, now_ms: u64, config: &PlannerConfig, 
             plan.push(op, "the source node has been lost for too long");
             continue;
         }
+
         if let Some(op) = members.iter().find_map(|member| extension(state, member, now_ms, config))
         {
             plan.push(op, "the migration is making progress");
             continue;
         }
+
         let late =
             members.iter().find(|m| m.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms));
         let Some(late) = late else { continue };
+
         if may_be_forced(state, members.iter().copied()) {
             let op = Op::ForceMigration { id: late.id };
             plan.push(op, "deadline exceeded; the migration policy forces completion");
@@ -78,15 +81,18 @@ fn failure_message(state: &State, late: &Migration) -> String {
     let limit = |ms| humantime::format_duration(Duration::from_millis(ms));
     let timeout = limit(params.timeout_ms);
     let frozen = limit(params.freeze_timeout_ms(late.forced));
+
     if !state.is_ready(source) {
         return format!(
             "source {source} was lost before {target} received all data (phase {phase:?})"
         );
     }
+
     if late.forced && *phase < MigrationPhase::Frozen {
         let forced = limit(params.forced_timeout_ms());
         return format!("timed out: not frozen within {forced} of being forced (phase {phase:?})");
     }
+
     match phase {
         MigrationPhase::Frozen | MigrationPhase::Restored if params.max_downtime_ms.is_some() => {
             format!("timed out: the freeze exceeded the maxDowntime of {frozen} (phase {phase:?})")

@@ -199,6 +199,7 @@ fn plan_departure(
             format!("{reason}: stopping during the maintenance, because {why}"),
         ),
     };
+
     plan.push_for(&slot.task.id, op, reason);
 }
 
@@ -238,6 +239,7 @@ fn plan_completion(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Plan)
     if node.liveness == Liveness::Lost || arrives || outgoing_migrations(state, &node.name) > 0 {
         return;
     }
+
     let DrainPlan { leaving, blocked, .. } = plan_drain(snapshot.clone(), &node.name);
     if leaving.is_empty()
         && node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect())

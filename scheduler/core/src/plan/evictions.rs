@@ -157,6 +157,7 @@ fn suffering<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction
                 .depends_on(probe)
             })
         });
+
         if !tasks.is_empty() {
             return Some(Eviction {
                 tasks,
@@ -165,6 +166,7 @@ fn suffering<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction
             });
         }
     }
+
     None
 }
 
@@ -198,6 +200,7 @@ fn filling_disk<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Evict
 
     let mut tasks = to_drain(state, &node.name);
     tasks.retain(|task| snapshot.volumes(task).used_bytes() >= RELIEVING_BYTES_MIN);
+
     // The copy on this node may become the replica, which then needs a third node.
     tasks.retain(|task| {
         VolumeGroup::of_slot(state, &task.id).is_some_and(|group| {
@@ -207,6 +210,7 @@ fn filling_disk<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Evict
                 .any(|other| group.may_move_to(other) && group.replica_node() != Some(&other.name))
         })
     });
+
     tasks.sort_by_cached_key(|task| Reverse(snapshot.volumes(task).used_bytes()));
     Some(Eviction {
         tasks,
@@ -220,6 +224,7 @@ fn is_freeing_disk(state: &State, node: &NodeName) -> bool {
         volume.base_on(node).is_some()
             || volume.retired_replica.as_ref().is_some_and(|retired| retired.node == *node)
     };
+
     state.volumes().discarded_on(node).next().is_some()
         || state.volumes().records().values().any(is_about_to_go)
         || state

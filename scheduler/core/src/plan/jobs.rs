@@ -29,9 +29,11 @@ pub(super) fn plan_runs(state: &State, now_ms: u64, plan: &mut Plan) {
                 Some(ended_ms) => plan_deletion(workload, ended_ms, now_ms, plan),
             }
         }
+
         if let Some(cron) = &workload.spec.cron {
             plan_due(workload, cron, now_ms, plan);
         }
+
         plan_superseded(state, workload, plan);
     }
 }
@@ -47,11 +49,13 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
     if failure.is_none() && done < workload.slots().len() {
         return;
     }
+
     let reason =
         failure.as_ref().map_or_else(|| "all tasks succeeded".into(), |f| f.reason.clone());
     let name = workload.name.clone();
     let revision = workload.revision;
     plan.push(Op::FinishRun { workload: name, revision, failure: failure.map(Box::new) }, reason);
+
     // Keep later planners from creating or placing tasks of the finished run.
     let slots = workload.slots().into_iter();
     plan.tasks.extend(slots.map(|slot| TaskId { workload: workload.name.clone(), slot }));
@@ -64,12 +68,14 @@ fn task_failure(state: &State, task: &Task, now_ms: u64) -> Option<TaskFailure> 
     if *phase == TaskPhase::Failed && tried >= TASK_START_TIMEOUT {
         return Some(failure(&task.id, message.clone()));
     }
+
     let exit = last_exit.filter(|exit| state.is_done(task) && !exit.success())?;
     let again = match restarts {
         0 => String::new(),
         1 => " after 1 restart".into(),
         restarts => format!(" after {restarts} restarts"),
     };
+
     let how = if message.is_empty() {
         format!("exited with code {}", exit.code)
     } else {
@@ -97,6 +103,7 @@ fn plan_deletion(workload: &Workload, ended_ms: u64, now_ms: u64, plan: &mut Pla
     else {
         return;
     };
+
     if Duration::from_millis(now_ms.saturating_sub(ended_ms)) >= ttl_after_finished {
         let object = Change::Workload(workload.name.clone());
         let etag = workload.etag.clone();
@@ -116,6 +123,7 @@ fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan
     if due_ms <= workload.scheduled_ms {
         return;
     }
+
     let name = workload.name.clone();
     let late = Duration::from_millis(now_ms - due_ms);
     let why = if cron.suspended {

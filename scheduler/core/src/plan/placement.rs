@@ -77,6 +77,7 @@ fn place_pending<'a>(
     plan: &mut Plan,
 ) -> Vec<Constraints> {
     const UNPLACED_MAX: usize = 16;
+
     // A workload's tasks differ only in leftovers from migrations, checkpoints to restore, pinned
     // nodes and floating IPs. Rank the nodes once for all tasks with none of these.
     let mut common: Option<Ranking<'a>> = None;
@@ -87,6 +88,7 @@ fn place_pending<'a>(
         if plan.is_full() || ranked > RANKED_NODES_MAX {
             break;
         }
+
         if task.nominated_node.is_some()
             && let Some((node, when)) = Constraints::new(snapshot, &workload.name, needs.clone())
                 .reserve_nominated(snapshot, task)
@@ -97,6 +99,7 @@ fn place_pending<'a>(
             common = None;
             continue;
         }
+
         let is_common = needs.leftovers.is_empty()
             && needs.restore.is_none()
             && needs.pinned.is_none()
@@ -107,17 +110,21 @@ fn place_pending<'a>(
         });
         let node = ranking.reserve_best(snapshot);
         let is_stale = node.is_some() && ranking.constraints.has_domains();
+
         if node.is_none() {
             plan_volume_move(snapshot, (workload, task), &ranking.constraints, plan);
         }
+
         match node {
             Some(node) => place(task, node, plan),
             None if unplaced.len() < UNPLACED_MAX => unplaced.push(ranking.constraints.clone()),
             None => {}
         }
+
         ranked += if is_stale { state.nodes().len() } else { 0 };
         common = (is_common && !is_stale).then_some(ranking);
     }
+
     unplaced
 }
 

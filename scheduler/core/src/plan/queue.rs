@@ -17,6 +17,7 @@ use crate::state::State;
 pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
     let mut busy_by_lane = BTreeMap::new();
     let mut admitted: BTreeMap<LimitScope<'_>, u32> = BTreeMap::new();
+
     // Nodes and links that an earlier migration of the lane is queued for.
     let mut waited_for_by_lane: BTreeMap<Lane<'_>, BTreeSet<LimitScope<'_>>> = BTreeMap::new();
 
@@ -41,11 +42,13 @@ pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig
             waited_for.contains(scope) || taken >= config.limit(state, *scope)
         };
         let lacks: Vec<LimitScope<'_>> = scopes.iter().copied().filter(full).collect();
+
         if !lacks.is_empty() {
             let links_only = lacks.into_iter().all(LimitScope::is_link);
             waited_for.extend(scopes.into_iter().filter(|scope| !links_only || scope.is_link()));
             continue;
         }
+
         plan.push(reserve_op(state, first.id, &scopes, config), "next in the migration queue");
         for scope in scopes {
             *admitted.entry(scope).or_insert(0) += 1;
@@ -101,6 +104,7 @@ fn waiting(state: &State) -> impl Iterator<Item = Vec<&Migration>> {
             queue.insert((!lane.is_drain, *position, members[0].id), members);
         }
     }
+
     queue.into_values()
 }
 

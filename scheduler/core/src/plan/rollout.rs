@@ -151,6 +151,7 @@ impl<'a> Update<'a> {
         if self.workload.rollout.is_some_and(|rollout| rollout.paused) {
             return UpdateAction::Wait;
         }
+
         let extra = self.workload.surge();
         let mut reasons = PendingReasons::new(self.state);
         let (away, there): (Vec<&Task>, Vec<&Task>) =
@@ -159,6 +160,7 @@ impl<'a> Update<'a> {
                     || (self.was_pending(task) && reasons.is_stuck(task))
             });
         let expected = self.workload.wanted() - u32::try_from(away.len()).unwrap_or(0);
+
         if expected == 0
             && let Some(task) = away.first().filter(|task| !self.state.is_daemon_task(task))
         {
@@ -182,8 +184,10 @@ impl<'a> Update<'a> {
                     continue;
                 }
             }
+
             progressing -= 1;
         }
+
         let is_through = steady == expected - extra && (steady > 0 || away.is_empty());
         let next = match self.workload.rollout.is_some() && is_through {
             true => UpdateAction::Settle,
@@ -202,6 +206,7 @@ impl<'a> Update<'a> {
             |other: &Task| other.revision != self.workload.revision && !self.state.is_vacant(other);
         let is_candidate =
             self.state.is_waiting(task) && !self.is_surge(task) && task.suspended.is_none();
+
         is_candidate
             && match self.workload.rollout {
                 Some(rollout) => {
@@ -256,6 +261,7 @@ impl<'a> Update<'a> {
         if !ended.is_empty() {
             return UpdateAction::Replace(ended);
         }
+
         let all_ready = old.iter().all(|(_, ready)| *ready);
         let batch_size = usize::try_from(self.policy().parallelism.saturating_sub(progressing))
             .unwrap_or(usize::MAX);
@@ -287,9 +293,11 @@ impl<'a> Update<'a> {
                 SlotStatus::Progressing
             };
         }
+
         if task.desired == DesiredState::Stop && !vacant {
             return SlotStatus::Progressing;
         }
+
         match (vacant, task.revision == self.workload.revision) {
             // The task was replaced or is a surge task, and has no node yet. Other tasks without a
             // node say nothing about the revision's health.
@@ -309,6 +317,7 @@ impl<'a> Update<'a> {
         let TaskStatus { phase, last_transition_ms, message, last_exit, .. } = &task.observed;
         let min_ready = self.policy().min_ready;
         let has_ended = last_exit.is_some_and(|exit| exit.at_ms >= rollout.since_ms);
+
         // A sidecar restarts without its task leaving `Running`.
         let crashed = task.observed.containers.iter().find_map(|container| {
             let exit = container.last_exit.filter(|exit| exit.at_ms >= rollout.since_ms)?;

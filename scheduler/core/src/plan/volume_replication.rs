@@ -75,6 +75,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
         {
             return;
         }
+
         if group.policy().is_some() {
             self.plan_required_replica(group);
         } else if !has_no_workload
@@ -111,6 +112,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
                 && !node.draining
                 && group.fits(node)
         };
+
         // A replica on a node where the task can't start is better than none, until another node is
         // free.
         let usable = target.filter(|node| is_usable(node));
@@ -127,6 +129,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
             };
             return self.push(group, Op::StartReplication { id, node }, reason);
         }
+
         if group.first().replication_error.is_none()
             && let Some(reason) = self.problem(group)
         {
@@ -141,6 +144,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
         let Some(target) = self.target(group) else {
             return Some("no other schedulable node has enough disk space for a replica".into());
         };
+
         let lag = VolumeGroup::lag(group.complete_replica()?, self.now_ms);
         (lag > group.policy()?.max_lag).then(|| match target.liveness {
             Liveness::Lost => format!("{} is lost", target.name),
@@ -175,6 +179,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
         let others = state.nodes().values().filter(|node| {
             node.name != group.first().node && is_eligible(node) && has_capacity(node)
         });
+
         let best = others.min_by_key(|node| {
             let has_part = group.volumes().any(|volume| volume.copy_on(&node.name).is_some());
             (
@@ -186,6 +191,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
         })?;
         *counts.entry(&best.name).or_default() += group.volumes().count();
         self.snapshot.reserve_disk(&best.name, group.bytes_needed_on(&best.name));
+
         Some(best.name.clone())
     }
 }

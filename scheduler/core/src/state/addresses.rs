@@ -78,6 +78,7 @@ impl AddressPool {
         if (self.next..self.cidr.hosts()).contains(&index) {
             self.next = index + 1;
         }
+
         if self.taken.insert(index).is_some() {
             self.left = self
                 .left
@@ -86,6 +87,7 @@ impl AddressPool {
                 .map(|(name, ip)| (name.clone(), *ip))
                 .collect();
         }
+
         true
     }
 
@@ -128,6 +130,7 @@ mod tests {
         addresses.retain_for(one, ips[0]);
         addresses.retain_for(two, ips[1]);
         assert_eq!(addresses.allocate_for(two), Some(ips[1]));
+
         let others: Vec<_> = std::iter::from_fn(|| addresses.allocate()).collect();
         assert_eq!((others.len(), others.last()), (12, Some(&ips[0])));
         assert_eq!(addresses.allocate_for(one), None);

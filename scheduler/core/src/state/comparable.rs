@@ -21,9 +21,11 @@ impl StateTables {
                 Arc::make_mut(task).observed.message.clear();
             }
         });
+
         let clear = |failure: &mut Option<String>| failure.iter_mut().for_each(String::clear);
         edit_all(&mut tables.migrations.records, |migration| clear(&mut migration.failure));
         edit_all(&mut tables.checkpoints, |checkpoint| clear(&mut checkpoint.failure));
+
         tables
     }
 }

@@ -66,6 +66,7 @@ impl DeviceIndex {
                 best = range;
                 fewest = uses;
             }
+
             if fewest <= average {
                 break;
             }

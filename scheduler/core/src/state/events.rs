@@ -110,10 +110,12 @@ impl EventLog {
             event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
             event.repeats = earlier.repeats + 1;
         }
+
         self.insert(position, event.into());
         for (bucket, limit) in &buckets {
             self.trim(bucket, *limit);
         }
+
         position
     }
 
@@ -137,11 +139,13 @@ impl EventLog {
         let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
         let later = same.next()?;
         let _earlier = same.next()?;
+
         // Preserve the order of user actions. Port forwarding is exempt: it emits an event per
         // connection, which would evict all others.
         if object.by_users && new.reason != "Forward" && self.last_of(&object.name) != Some(later) {
             return None;
         }
+
         (new.at_ms.saturating_sub(self.get(later)?.at_ms) <= REPEAT_WITHIN_MS).then_some(later)
     }
 
@@ -225,6 +229,7 @@ mod tests {
         let message = message.into();
         let reason = String::new();
         let by = String::new();
+
         Event {
             index: 0,
             at_ms,
@@ -258,6 +263,7 @@ mod tests {
         {
             events.push(Event { by: by.into(), ..event("node/a", message, 1) });
         }
+
         assert_eq!(
             events.iter().map(|event| event.repeats).collect::<Vec<_>>(),
             [0, 1, 0, 0, 0, 0]
@@ -273,11 +279,13 @@ mod tests {
         for nth in 0..2 * EVENTS_PER_KIND {
             events.push(event("task/noisy-0", &nth.to_string(), 2));
         }
+
         assert_eq!(events.iter().count(), 3 + EVENTS_PER_OBJECT);
         assert!(events.get(quiet).is_some());
         for nth in 0..2 * EVENTS_PER_KIND {
             events.push(event(&format!("task/many-{nth}"), "runs", 3));
         }
+
         assert_eq!(events.iter().count(), 2 + EVENTS_PER_KIND);
         assert!(events.get(lost).is_some() && events.get(exec).is_some());
         assert!(

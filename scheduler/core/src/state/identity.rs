@@ -113,6 +113,7 @@ impl ClusterIdentity {
         let Some(seen) = seen else { return Ok(()) };
         let position = self.position().ok_or(LogMismatch::EmptyScheduler { node: seen.cluster })?;
         position.check_follows(seen)?;
+
         let wrote_it = |one: &Leadership| one.id == seen.leadership && seen.index <= one.last_index;
         let is_contained = seen.rank() <= self.accounted_for
             || seen.index <= self.forgotten_index
@@ -157,6 +158,7 @@ impl ClusterIdentity {
         let latest = plausible.map(|seen| seen.rank()).fold(self.accounted_for, Ord::max);
         let last = self.generation.max(latest.0);
         self.accounted_for = if ignore_missing { (last, u64::MAX) } else { latest };
+
         self.generation = last + 1;
     }
 }
@@ -203,6 +205,7 @@ mod tests {
         let copy = extended(ClusterIdentity::new(ClusterId(1)), 100, 10);
         let mut lost = extended(copy.clone(), 200, 20);
         lost.resume(false);
+
         let mut restored = extended(copy, 300, 12);
         let seen = lost.position().unwrap();
         restored.put_on_hold("node-1".parse().unwrap(), seen, 5);
@@ -211,9 +214,11 @@ mod tests {
             LogPosition { generation: u64::MAX, ..seen },
             6,
         );
+
         assert!(!contains(&restored, &lost));
         restored.resume(false);
         assert_eq!((restored.generation(), restored.hold()), (3, None));
+
         assert!(contains(&restored, &lost) && !contains(&lost, &restored));
     }
 

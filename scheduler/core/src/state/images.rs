@@ -23,6 +23,7 @@ impl State {
         if !self.images().values().any(Image::is_superseded) {
             return BTreeSet::new();
         }
+
         let revisions = self.needed_templates().into_iter();
         let checkpoints =
             self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec.template);
@@ -37,12 +38,14 @@ impl State {
         let uses = |template: &Template| {
             template.images().any(|used| used == image.reference || used == pinned)
         };
+
         let workload = self.workloads().values().find(|workload| {
             let revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
             let mut run = revisions
                 .filter(|(revision, _)| self.is_revision_in_use(&workload.name, **revision));
             uses(&workload.spec.template) || run.any(|(_, template)| uses(template))
         });
+
         let checkpoint = || self.checkpoints().values().find(|c| uses(&c.subject.spec.template));
         let workload = workload.map(|workload| format!("workload/{}", workload.name));
         workload

@@ -88,6 +88,7 @@ impl KeeperIndex {
                 false if keepers.contains(name) => keepers = image_keepers(&tables.nodes, image),
                 false => {}
             }
+
             let changed = before.iter().filter(|node| !keepers.contains(node));
             affected.extend(
                 changed.chain(keepers.iter().filter(|node| !before.contains(node))).cloned(),
@@ -96,6 +97,7 @@ impl KeeperIndex {
                 self.images.insert(reference.clone(), keepers);
             }
         }
+
         for (reference, before) in &self.checkpoints.clone() {
             let Some(checkpoint) = tables.checkpoints.get(reference) else { continue };
             let mut keepers = before.clone();
@@ -110,10 +112,12 @@ impl KeeperIndex {
                 }
                 true | false => {}
             }
+
             if keepers != *before {
                 self.checkpoints.insert(reference.clone(), keepers);
             }
         }
+
         affected
     }
 }

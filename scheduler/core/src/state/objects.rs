@@ -25,6 +25,7 @@ pub(super) fn initial() -> OrdMap<String, StoredObject> {
         ),
         (FIRST_ADMIN, ObjectSpec::User(UserSpec::admin())),
     ];
+
     let define = |(name, spec): (&str, _)| ObjectDefinition {
         name: name.into(),
         labels: Labels::new(),

@@ -112,9 +112,11 @@ impl ReconcileIndex {
             let is_done = workload.rollout.is_none() && !workload.deleting && !has_timer(workload);
             is_done && counts.settled == wanted && tasks == wanted
         });
+
         if tasks == 0 && self.counts.contains_key(name) {
             self.counts.remove(name);
         }
+
         // Only a real change is written, because any write copies the tree nodes that a clone
         // shares.
         match (settled, self.unsettled.contains(name)) {
@@ -139,6 +141,7 @@ fn is_settled(tables: &StateTables, task: &Task) -> bool {
     if workload.is_finished() {
         return task.observed.phase == TaskPhase::Exited;
     }
+
     let current = workload.wants(task.id.slot) && task.revision == workload.revision;
     current
         && task.desired == dray_model::DesiredState::Run

@@ -37,6 +37,7 @@ impl State {
                 from == Some(revision) || self.is_revision_in_use(&workload.name, revision)
             };
             let mut revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
+
             let certificates = workload
                 .spec
                 .ingress
@@ -46,6 +47,7 @@ impl State {
                 || uses(&workload.spec.template)
                 || revisions.any(|(of, template)| is_needed(*of) && uses(template))
         };
+
         let workloads = self
             .workloads_in(namespace::of(&id.name))
             .filter(|workload| !workload.deleting)
@@ -54,6 +56,7 @@ impl State {
             .checkpoints()
             .values()
             .filter(|checkpoint| uses(&checkpoint.subject.spec.template));
+
         let workloads = workloads.map(|workload| format!("workload/{}", workload.name));
         let checkpoints = checkpoints.map(|checkpoint| format!("checkpoint/{}", checkpoint.name));
         let objects = self
@@ -70,6 +73,7 @@ impl State {
             |task: &&Task| task.observed.phase != TaskPhase::Stopped && !self.has_exited(task);
         let tasks = self.tasks_on(node).filter(is_live).chain(self.incoming_tasks(node));
         let templates = tasks.filter_map(|task| self.template_of(task));
+
         // Don't compare the pinned fingerprint: the node may not have received the latest one yet.
         templates
             .flat_map(|template| template.sources())
@@ -85,11 +89,13 @@ impl State {
             values,
             previous: Vec::new(),
         };
+
         if let Some(old) = self.tables.secrets.remove(&id.to_string()) {
             secret.created_ms = old.created_ms;
             secret.project = old.project;
             secret.previous = std::iter::once(old.values).chain(old.previous).collect();
         }
+
         self.tables.secrets.insert(id.to_string(), secret);
         self.changes.push(Change::Secret(id.clone()));
     }
@@ -126,6 +132,7 @@ impl State {
         let Some(secret) = self.secret(id).filter(|secret| !secret.previous.is_empty()) else {
             return;
         };
+
         let workloads = || self.workloads_in(namespace::of(&id.name));
         let revisions =
             workloads().filter_map(|workload| self.tables.templates.get(&workload.name));
@@ -138,11 +145,13 @@ impl State {
             .filter(|source| source.id == *id)
             .map(|source| ((&source.key, source.pin), source))
             .collect();
+
         let meant: BTreeSet<_> = distinct
             .values()
             .filter_map(|source| secret.version(source))
             .map(std::ptr::from_ref)
             .collect();
+
         let former = secret
             .previous
             .iter()
@@ -169,11 +178,13 @@ impl State {
         if *old == new {
             return false;
         }
+
         *old = new;
         let tasks: Vec<Task> = self.tasks_of(name).cloned().collect();
         for task in tasks.iter() {
             self.affect_task(task);
         }
+
         true
     }
 

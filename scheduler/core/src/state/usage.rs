@@ -95,6 +95,7 @@ impl<'a> ResourceClaim<'a> {
     /// for separately.
     pub(super) fn of(tables: &'a StateTables, task: &'a Task) -> ResourceClaim<'a> {
         static NOTHING: CountedResources = CountedResources::new();
+
         let template =
             tables.templates.get(&task.id.workload).and_then(|all| all.get(&task.revision));
         ResourceClaim {
@@ -132,6 +133,7 @@ impl NodeAllocation {
                 count => counts.insert(key.clone(), count),
             };
         }
+
         recount(&mut self.workloads, claim.workload, |count| change(count, 1));
         for (name, amount) in claim.counted {
             recount(&mut self.counted, name, |count| change(count, *amount));
@@ -181,12 +183,15 @@ impl AllocationIndex {
             usage.count_task(tables, task);
             usage.devices.update(&task.id, DeviceRange::default(), task.devices);
         }
+
         for m in tables.migrations.records.values() {
             usage.count_migration(tables, m);
         }
+
         for volume in tables.volumes.records().values() {
             usage.count_volume(volume);
         }
+
         usage
     }
 
@@ -211,11 +216,13 @@ impl AllocationIndex {
         let Some(entry) = task.node.as_ref().and_then(|node| self.nodes.get_mut(node)) else {
             return;
         };
+
         let entry = Arc::make_mut(entry);
         entry.tasks.remove(&task.id);
         if !has_stopped(task) {
             entry.remove(ResourceClaim::of(tables, task));
         }
+
         self.remove_if_empty(task.node.as_ref());
     }
 

@@ -128,6 +128,7 @@ impl State {
             changed_keys(&old.volumes.records, &tables.volumes.records).map(Change::Volume),
         );
         changes.extend(changed_keys(&old.objects, &tables.objects).map(Change::Object));
+
         let user = self.user.take();
         let affected = AffectedNodes::all();
         *self = State { changes, affected, user, ..State::from_tables(tables) };
@@ -163,26 +164,31 @@ impl State {
                 .or_default()
                 .insert(workload.revision, template.into());
         }
+
         // A spec restored from a checkpoint contains pins, which apply only to the first revision.
         workload.spec.template = workload.spec.template.without_pins();
         let old = self.tables.workloads.get(&name).map(Arc::as_ref);
         self.claims.update(&name, old, Some(&workload));
         old.inspect(|old| hosts::remove(&mut self.hosts, old));
         hosts::add(&mut self.hosts, &workload);
+
         let settings = Arc::new(workload.settings());
         let replication = workload.spec.template.replication();
         let old = self.tables.workloads.insert(name.clone(), workload.into());
         if old.as_ref().and_then(|old| old.spec.template.replication()) != replication {
             self.affect_volume_nodes(&name);
         }
+
         if self.settings.get(&name) != Some(&settings) {
             self.settings.insert(name.clone(), settings);
             let nodes: Vec<NodeName> =
                 self.tasks_of(&name).filter_map(|task| task.node.clone()).collect();
             self.affected.nodes.extend(nodes);
         }
+
         self.progress.recount(&self.tables, &name);
         self.prune_templates(&name);
+
         // Migration targets receive the workload's node loss policy.
         self.affect_migration_nodes(|migration| migration.task.workload == name);
         self.affect_superseded_image_holders();
@@ -223,6 +229,7 @@ impl State {
         else {
             return;
         };
+
         let tasks: Vec<Task> =
             self.tasks_of(name).filter(|task| task.revision == revision).cloned().collect();
         let migrations =
@@ -231,16 +238,20 @@ impl State {
         for task in tasks.iter() {
             self.usage.drop_task(&self.tables, task);
         }
+
         for migration in migrations.iter() {
             self.usage.drop_migration(&self.tables, migration);
         }
+
         self.keep_template(name, revision, adjusted.into());
         for task in tasks.iter() {
             self.usage.count_task(&self.tables, task);
         }
+
         for migration in migrations.iter() {
             self.usage.count_migration(&self.tables, migration);
         }
+
         for task in tasks.iter() {
             self.affect_task(task);
         }
@@ -253,11 +264,13 @@ impl State {
         if let Some(ip) = removed.and_then(|workload| workload.service_ip) {
             self.tables.service_addresses.retain_for(name.as_str(), ip);
         }
+
         self.tables.templates.remove(name);
         self.settings.remove(name);
         self.affect_volume_nodes(name);
         self.progress.recount(&self.tables, name);
         self.affect_superseded_image_holders();
+
         self.changes.push(Change::Workload(name.clone()));
     }
 
@@ -287,11 +300,13 @@ impl State {
             DesiredState::Stop => task.stop_index,
             DesiredState::Run => 0,
         };
+
         let turned_ms = old
             .as_ref()
             .filter(|old| !is_transition(old, &task))
             .map(|old| old.observed.last_transition_ms);
         task.observed.last_transition_ms = turned_ms.unwrap_or(self.tables.clock_ms);
+
         let same =
             old.as_ref().is_some_and(|old| assignment_fields(old) == assignment_fields(&task));
         if let Some(old) = &old {
@@ -301,10 +316,12 @@ impl State {
                 self.release_floating_ip(old);
             }
         }
+
         let old_devices = old.as_ref().map(|old| old.devices).unwrap_or_default();
         self.usage.devices.update(&task.id, old_devices, task.devices);
         self.usage.count_task(&self.tables, &task);
         self.progress.count_task(&self.tables, &task);
+
         // A status change that only confirms the assignment doesn't affect any node.
         if !same {
             for old in old.iter() {
@@ -312,18 +329,21 @@ impl State {
             }
             self.affect_task(&task);
         }
+
         let id = task.id.clone();
         if task.restore.is_some() {
             self.restoring.insert(id.clone())
         } else {
             self.restoring.remove(&id)
         };
+
         let replaced = old.is_some_and(|old| old.revision != task.revision);
         self.tables.tasks.insert(id.clone(), task.into());
         if replaced {
             self.prune_templates(&id.workload);
             self.affect_superseded_image_holders();
         }
+
         self.changes.push(Change::Task(id));
     }
 
@@ -349,6 +369,7 @@ impl State {
         self.tables.grants.retire(id);
         self.prune_templates(&id.workload);
         self.affect_superseded_image_holders();
+
         self.changes.push(Change::Task(id.clone()));
     }
 
@@ -373,11 +394,13 @@ impl State {
         if old.as_ref().is_none_or(|old| old.liveness != liveness) {
             self.reindex_node(&name);
         }
+
         if old.is_none_or(|old| addresses_of(&old) != addresses) {
             self.affect_replication_sources(&name);
             self.affected.all |= self.witnesses().contains(&name);
             self.affected.checkpoints = true;
         }
+
         self.affect_node(&name);
         self.changes.push(Change::Node(name));
     }
@@ -432,13 +455,16 @@ impl State {
         if let Some(old) = self.migration(migration.id).cloned() {
             self.usage.drop_migration(&self.tables, &old);
         }
+
         self.usage.count_migration(&self.tables, &migration);
         self.changes.push(Change::Migration(migration.id));
         let id = migration.id;
         let group = migration.group;
         self.affected.nodes.extend([migration.source.clone(), migration.target.clone()]);
+
         let forgotten = self.tables.migrations.put(migration);
         self.changes.extend(forgotten.map(Change::Migration));
+
         // A migration group is frozen together, so the nodes of every member need this update.
         self.affect_migration_nodes(|other| {
             other.id == id || (group.is_some() && other.group == group)
@@ -463,10 +489,12 @@ impl State {
                 self.keep_template(name, *revision, template.into());
             }
         }
+
         let reference = image.reference.clone();
         self.tables.images.insert(reference.clone(), image);
         self.keepers.update_image(&self.tables, &reference);
         self.affected.all = true;
+
         self.changes.push(Change::Image(reference));
     }
 
@@ -597,6 +625,7 @@ impl State {
             self.tables.volumes.of_slot(&task.id).filter(|volume| volume.replica.is_some());
         self.affected.nodes.extend(replicated.map(|volume| volume.node.clone()));
         self.affected.checkpoints |= task.restore.is_some();
+
         self.affect_migration_nodes(|migration| migration.task == task.id);
     }
 
@@ -670,6 +699,7 @@ impl State {
             repeats: 0,
             first_ms: 0,
         });
+
         self.changes.push(Change::Event(position));
     }
 }

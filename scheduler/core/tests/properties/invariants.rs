@@ -29,6 +29,7 @@ pub(crate) fn check_all(before: &State, after: &State) -> Result<(), TestCaseErr
     task_images_stay_pinned(before, after)?;
     volumes_are_with_their_tasks(after)?;
     volumes_are_never_lost(before, after)?;
+
     checkpoint_chains_stay_complete(before, after)
 }
 
@@ -41,11 +42,13 @@ pub(crate) fn only_affected_assignments_change(
     if concerned.all {
         return Ok(());
     }
+
     let old = CheckpointAssignments::of(before);
     let new = CheckpointAssignments::of(after);
     let with_changed_checkpoints: BTreeSet<&NodeName> =
         if concerned.checkpoints { new.changed_since(&old).collect() } else { BTreeSet::new() };
     let others = after.nodes().keys().filter(|name| before.node(name).is_some());
+
     for node in others
         .filter(|name| !concerned.nodes.contains(name) && !with_changed_checkpoints.contains(name))
     {
@@ -58,6 +61,7 @@ pub(crate) fn only_affected_assignments_change(
             node
         );
     }
+
     Ok(())
 }
 
@@ -82,6 +86,7 @@ fn states_only_advance(before: &State, after: &State) -> Result<(), TestCaseErro
         let committed = !old.is_undecided() && !decided(old.phase);
         prop_assert!(!(committed && decided(new.phase)), "{} was committed, then aborted", id);
     }
+
     for (id, new) in after.tasks() {
         let Some(old) = before.task(id) else { continue };
         let same = old.epoch == new.epoch && old.created_ms == new.created_ms;
@@ -91,6 +96,7 @@ fn states_only_advance(before: &State, after: &State) -> Result<(), TestCaseErro
             "{} was stopped and set to run again in the same epoch",
             id
         );
+
         let ended = old.observed.phase == TaskPhase::Stopped;
         prop_assert!(
             !(same && ended && new.observed.phase != TaskPhase::Stopped),
@@ -98,6 +104,7 @@ fn states_only_advance(before: &State, after: &State) -> Result<(), TestCaseErro
             id
         );
     }
+
     prop_assert!(after.clock_ms() >= before.clock_ms());
     Ok(())
 }
@@ -113,11 +120,13 @@ fn owners_and_ips_are_unique(state: &State) -> Result<(), TestCaseError> {
             ip
         );
     }
+
     for name in state.nodes().keys() {
         for task in state.tasks_on(name) {
             prop_assert_eq!(task.node.as_ref(), Some(name), "the tasks-by-node index is wrong");
         }
     }
+
     Ok(())
 }
 
@@ -130,6 +139,7 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
     if after.tasks().values().map(AsRef::as_ref).any(adjusted) {
         return Ok(());
     }
+
     for node in after.nodes().values() {
         // Compare each resource separately: a node without free memory can still hold a volume
         // replica.
@@ -141,6 +151,7 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
             excess(after)
         );
     }
+
     Ok(())
 }
 
@@ -172,11 +183,13 @@ fn volumes_are_with_their_tasks(state: &State) -> Result<(), TestCaseError> {
             );
         }
     }
+
     for node in state.nodes().keys() {
         let discarded: BTreeSet<_> = state.volumes().discarded_on(node).collect();
         let lost = state.volumes().on_node(node).find(|volume| discarded.contains(&volume.dir));
         prop_assert!(lost.is_none(), "{:?} exists but is marked for removal", lost);
     }
+
     Ok(())
 }
 
@@ -201,12 +214,14 @@ fn fences_match_migrations(state: &State) -> Result<(), TestCaseError> {
                 && task.desired == DesiredState::Run
         });
         prop_assert!(fenced, "{} doesn't fence its task", migration.id);
+
         let target = state.node(&migration.target);
         prop_assert!(
             target.is_some_and(|node| node.liveness == Liveness::Ready),
             "an undecided migration has a lost target"
         );
     }
+
     for migration in state.migrations().values().filter(|m| !m.phase.is_final()) {
         let task = state.task(&migration.task);
         prop_assert!(task.is_some(), "{} is unfinished but its task is gone", migration.id);
@@ -217,6 +232,7 @@ fn fences_match_migrations(state: &State) -> Result<(), TestCaseError> {
             migration.id
         );
     }
+
     for task in state.tasks().values() {
         let open = task.migration.and_then(|id| state.migration(id));
         prop_assert!(task.migration.is_none() || open.is_some_and(|m| m.task == task.id));
@@ -225,6 +241,7 @@ fn fences_match_migrations(state: &State) -> Result<(), TestCaseError> {
             "a task is fenced by a finished migration"
         );
     }
+
     Ok(())
 }
 
@@ -239,9 +256,11 @@ fn groups_are_atomic(state: &State) -> Result<(), TestCaseError> {
         };
         fates.entry(migration.group.ok_or(migration.id)).or_default().insert(fate);
     }
+
     for (name, fates) in fates {
         prop_assert!(fates.len() == 1, "{:?} has mixed outcomes: {:?}", name, fates);
     }
+
     Ok(())
 }
 
@@ -259,6 +278,7 @@ fn commit_requires_restore(before: &State, after: &State) -> Result<(), TestCase
             prop_assert!(all.into_iter().all(restored), "{} was committed too early", new.id);
         }
     }
+
     Ok(())
 }
 
@@ -271,10 +291,12 @@ fn migration_limits_hold(state: &State) -> Result<(), TestCaseError> {
             moves.entry((Lane::of(m), node)).or_default().insert(name.clone());
         }
     }
+
     let most = PlannerConfig::default().migrations_per_node as usize;
     for ((_, node), moves) in moves {
         prop_assert!(moves.len() <= most, "{} exceeds its migration limit: {:?}", node, moves);
     }
+
     Ok(())
 }
 
@@ -289,6 +311,7 @@ fn groups_freeze_together(state: &State) -> Result<(), TestCaseError> {
                 "{} was sent to a node while still queued",
                 id
             );
+
             let Some(group) = migration.group else {
                 prop_assert!(
                     part.freeze != FreezeTrigger::Wait,
@@ -297,6 +320,7 @@ fn groups_freeze_together(state: &State) -> Result<(), TestCaseError> {
                 );
                 continue;
             };
+
             let ready =
                 state.group(group).all(|m| m.phase >= MigrationPhase::Converged || m.forced);
             prop_assert_eq!(
@@ -308,6 +332,7 @@ fn groups_freeze_together(state: &State) -> Result<(), TestCaseError> {
             );
         }
     }
+
     Ok(())
 }
 
@@ -328,6 +353,7 @@ fn checkpoints_need_running_task(state: &State) -> Result<(), TestCaseError> {
         let name = &checkpoint.name;
         let id = &checkpoint.subject.task;
         prop_assert!(seen.insert(id), "two checkpoints of {} are in progress", id);
+
         let runs = state.task(id).is_some_and(|task| {
             task.node.as_ref() == Some(&checkpoint.node)
                 && task.epoch == checkpoint.epoch
@@ -335,18 +361,21 @@ fn checkpoints_need_running_task(state: &State) -> Result<(), TestCaseError> {
                 && task.migration.is_none()
         });
         prop_assert!(runs, "{} is in progress but its task doesn't run on that node", name);
+
         let ready =
             state.node(&checkpoint.node).is_some_and(|node| node.liveness == Liveness::Ready);
         prop_assert!(ready, "{} is in progress on a lost node", name);
         let assigned = assignment(state, &checkpoint.node).checkpoints.contains_key(name);
         prop_assert!(assigned, "no node is assigned to take {}", name);
     }
+
     for task in state.tasks().values() {
         let both = task.restore.is_some() && task.suspended.is_some();
         prop_assert!(!both, "{} is both being restored and suspended", task.id);
         let waits = task.suspended.is_none() || task.desired == DesiredState::Stop;
         prop_assert!(waits, "{} is suspended but set to run", task.id);
     }
+
     Ok(())
 }
 
@@ -358,16 +387,19 @@ fn task_images_stay_pinned(before: &State, after: &State) -> Result<(), TestCase
             .template(&task.id.workload, task.revision)
             .map(|template| template.container().image.clone())
     };
+
     for (id, task) in after.tasks() {
         let same = |old: &&Task| (old.revision, old.created_ms) == (task.revision, task.created_ms);
         let Some(old) = before.task(id).filter(same) else { continue };
         let then = image(before, old).unwrap_or_default();
         let now = image(after, task).unwrap_or_default();
+
         // A workload applied to a cluster without nodes waits for its image, and isn't pinned yet.
         if !then.contains('@') {
             prop_assert!(before.image(&then).is_none(), "{} isn't pinned to {}", id, then);
             continue;
         }
+
         prop_assert!(then == now, "the image of {} changed from {} to {}", id, then, now);
         // A deleted node may have been the image's only holder.
         let kept = after.image(&now).is_some() || before.image(&then).is_none();
@@ -377,6 +409,7 @@ fn task_images_stay_pinned(before: &State, after: &State) -> Result<(), TestCase
             id
         );
     }
+
     Ok(())
 }
 
@@ -404,6 +437,7 @@ fn checkpoint_chains_stay_complete(before: &State, state: &State) -> Result<(), 
             };
         }
     }
+
     for checkpoint in state.checkpoints().values() {
         let name = &checkpoint.name;
         let old = before.checkpoint(&checkpoint.name);
@@ -412,6 +446,7 @@ fn checkpoint_chains_stay_complete(before: &State, state: &State) -> Result<(), 
             "the phase of {} regressed",
             name
         );
+
         prop_assert!(
             !checkpoint.deleted || needed.contains(&checkpoint.name),
             "{} is deleted and unused but still stored",
@@ -420,8 +455,10 @@ fn checkpoint_chains_stay_complete(before: &State, state: &State) -> Result<(), 
         if checkpoint.phase != CheckpointPhase::Ready || checkpoint.holders.is_empty() {
             continue;
         }
+
         let keeps = |node: &NodeName| assignment(state, node).checkpoints.contains_key(name);
         prop_assert!(checkpoint.holders.iter().any(keeps), "the last file of {} is dropped", name);
     }
+
     Ok(())
 }

@@ -153,6 +153,7 @@ fn input() -> impl Strategy<Value = Input> {
         Just(TaskPhase::Stopped),
         Just(TaskPhase::Unknown),
     ];
+
     let milestone = prop_oneof![
         Just(Milestone::Prepared),
         Just(Milestone::PreCopy),
@@ -164,6 +165,7 @@ fn input() -> impl Strategy<Value = Input> {
         Just(Milestone::Cleaned),
         Just(Milestone::Failed { failure: "it failed".into() }),
     ];
+
     let file = || CheckpointFile { digest: "sha256:a".into(), size_bytes: 1, at_ms: 1 };
     let event = prop_oneof![
         2 => Just(CheckpointEvent::Taken { file: file(), stats: CheckpointStats::default() }),
@@ -172,6 +174,7 @@ fn input() -> impl Strategy<Value = Input> {
         1 => Just(CheckpointEvent::Held { digest: "sha256:b".into() }),
         1 => Just(CheckpointEvent::Dropped),
     ];
+
     let side = prop_oneof![Just(Side::Source), Just(Side::Target)];
     let apply = (workload.clone(), 0..4u32, 100..600u64, any::<bool>(), any::<bool>());
     prop_oneof![
@@ -266,6 +269,7 @@ fn spec(workload: u8, replicas: u32, memory_mib: u64, never: bool, wait: bool) -
         "checkpoint": if replicas == 2 { serde_json::json!({"interval": "10s", "keep": 2}) } else { serde_json::Value::Null },
     }))
     .unwrap();
+
     spec.with_defaults()
 }
 
@@ -291,6 +295,7 @@ fn report_op(
     let all_checkpoints = false;
     let discarded_volumes = vec![];
     let replicas = vec![];
+
     Op::Report(NodeReport {
         node: node.clone(),
         session,
@@ -323,6 +328,7 @@ impl World {
         let given = BTreeMap::new();
         let offered = BTreeMap::new();
         let mut world = World { other: state.clone(), state, now_ms: 1_000_000, given, offered };
+
         // Initial state: three nodes running two tasks.
         let nodes = (0..3).map(|node| Input::Register { node, boot: 0 });
         let spec =
@@ -331,10 +337,12 @@ impl World {
         for input in nodes {
             world.run(&input).unwrap();
         }
+
         world.apply(import(0, 0)).unwrap().unwrap();
         for input in [spec, Input::Plan, Input::Plan].into_iter().chain(obey) {
             world.run(&input).unwrap();
         }
+
         world
     }
 
@@ -345,6 +353,7 @@ impl World {
         let before = self.state.clone();
         let index = before.applied() + 1;
         let outcome = apply(&mut self.state, index, &command);
+
         if is_redundant(&before, &command.op) {
             prop_assert!(
                 outcome.changes.is_empty(),
@@ -352,11 +361,13 @@ impl World {
                 outcome.changes
             );
         }
+
         // The second replica applies the entry after an encode/decode round trip.
         let bytes = dray_scheduler_core::codec::encode_command(&command).unwrap();
         let same = dray_scheduler_core::codec::decode_command(&bytes).unwrap();
         let second = apply(&mut self.other, index, &same);
         prop_assert_eq!(&outcome, &second, "replicas differ");
+
         if outcome.result.is_err() {
             prop_assert!(outcome.changes.is_empty(), "a refusal changed {:?}", outcome.changes);
             prop_assert_eq!(before.tasks(), self.state.tasks(), "a refusal changed tasks");
@@ -365,15 +376,18 @@ impl World {
                 self.state.migrations(),
                 "a refusal changed migrations"
             );
+
             prop_assert_eq!(
                 before.checkpoints(),
                 self.state.checkpoints(),
                 "a refusal changed checkpoints"
             );
         }
+
         invariants::check_all(&before, &self.state)?;
         invariants::only_affected_assignments_change(&before, &self.state, &outcome.affected)?;
         self.epochs_only_grow(&before)?;
+
         Ok(outcome.result)
     }
 
@@ -389,12 +403,14 @@ impl World {
                 prop_assert_eq!(task.epoch, *highest, "the epoch of {} regressed", task.id);
                 continue;
             }
+
             prop_assert!(
                 task.epoch > *highest,
                 "{} was assigned epoch {} again",
                 task.id,
                 task.epoch
             );
+
             *highest = task.epoch;
             let committed = task.migration.is_some();
             let offered = self.offered.get(&task.id).copied().unwrap_or_default();
@@ -404,10 +420,12 @@ impl World {
                 task.id
             );
         }
+
         for migration in self.state.migrations().values() {
             let offered = self.offered.entry(migration.task.clone()).or_default();
             *offered = migration.epoch.next().max(*offered);
         }
+
         Ok(())
     }
 
@@ -437,12 +455,14 @@ impl World {
             &plan,
             &dray_scheduler_core::plan(&self.other, self.now_ms, &PlannerConfig::default())
         );
+
         let admissions =
             plan::admissions_after(&plan.steps, &self.state, &PlannerConfig::default());
         for step in plan.steps.into_iter().chain(admissions) {
             let refusal = self.apply(step.op.clone())?.err();
             prop_assert_eq!(refusal, None, "planned step {:?} was rejected", step);
         }
+
         Ok(())
     }
 
@@ -484,6 +504,7 @@ impl World {
             event: CheckpointEvent::Dropped,
         });
         let mut reports: Vec<_> = dropped.collect();
+
         let done = assigned.into_values().map(|c| {
             let event = match c.action {
                 CheckpointAction::Take { .. } => CheckpointEvent::Taken {
@@ -496,10 +517,12 @@ impl World {
                 },
                 CheckpointAction::Keep { file } => CheckpointEvent::Held { digest: file.digest },
             };
+
             CheckpointReport { checkpoint: c.checkpoint, event }
         });
         reports.extend(done);
         self.apply(report_op(name, session, vec![], vec![], reports))?.ok();
+
         let images = assignment(&self.state, name).images.into_values();
         let images = images.map(|image| ImageReport {
             reference: image.reference,
@@ -507,10 +530,12 @@ impl World {
             size_bytes: 1,
             removed: image.unused,
         });
+
         let mut op = report_op(name, session, vec![], vec![], vec![]);
         if let Op::Report(NodeReport { images: message, .. }) = &mut op {
             message.extend(images);
         }
+
         self.apply(op).map(drop)
     }
 
@@ -626,6 +651,7 @@ impl World {
         let nodes = [&migration.source, &migration.target];
         let limits = nodes.map(|node| (node.clone(), u32::MAX)).into();
         self.apply(Op::ReserveMigration { id, limits, link_limit: None })?.unwrap();
+
         for (side, milestone) in [
             (Side::Target, Milestone::Prepared),
             (Side::Target, Milestone::Restored),
@@ -642,6 +668,7 @@ impl World {
             let session = self.state.session(name).unwrap();
             self.apply(report_op(name, session, vec![], vec![report], vec![]))?.unwrap();
         }
+
         Ok(())
     }
 

@@ -313,6 +313,7 @@ impl Bench {
             let dir = dray_model::VolumeDir::new(&id, self.now_ms, dray_model::Epoch(0));
             dray_scheduler_core::command::ImportedVolume { id, dir, size_bytes: 1 << 30 }
         };
+
         Op::ImportVolume {
             node: name(args.at(1)),
             volumes: args.positional[2..].iter().map(volume).collect(),
@@ -400,6 +401,7 @@ impl Bench {
                 &overrides,
             )
         });
+
         Op::CreateMigration {
             tasks,
             target,
@@ -419,6 +421,7 @@ impl Bench {
             }
         });
         let refusal = show::result(&self.apply(None, op));
+
         let plan = plan_drain(ClusterSnapshot::with_loads(&self.state, &self.config.loads), node);
         let how = |task| {
             plan.fallbacks
@@ -426,6 +429,7 @@ impl Bench {
                 .map(|(method, why)| format!(": {method:?}, {why}"))
                 .unwrap_or_default()
         };
+
         let size = |task| {
             let long =
                 plan.transfers.get(task).filter(|(_, estimate)| estimate.duration.as_secs() >= 60);
@@ -433,6 +437,7 @@ impl Bench {
         };
         let moving =
             plan.leaving.iter().map(|task| format!("moving {task}{}{}", size(task), how(task)));
+
         refusal
             .into_iter()
             .chain(moving)
@@ -460,12 +465,14 @@ impl Bench {
             "dropped" => CheckpointEvent::Dropped,
             _ => CheckpointEvent::Failed { failure: args.rest(3) },
         };
+
         let newest = self
             .state
             .checkpoints()
             .values()
             .max_by_key(|one| one.created_ms)
             .filter(|_| args.at(2) == "newest");
+
         CheckpointReport {
             checkpoint: newest.map_or_else(|| args.at(2).parse().unwrap(), |one| one.name.clone()),
             event,
@@ -479,9 +486,11 @@ impl Bench {
             node_info(self.nodes, args)
         });
         about.underlay_ip = args.key("ip").map_or(about.underlay_ip, |ip| ip.parse().unwrap());
+
         if args.key("labels").is_some() {
             about.labels = args.labels("labels");
         }
+
         let boot_id = args.key("boot").unwrap_or("1").into();
         Op::RegisterNode { name: name(args.at(1)), info: Box::new(NodeInfo { boot_id, ..about }) }
     }
@@ -493,6 +502,7 @@ impl Bench {
         let mut migrations = vec![];
         let mut images = vec![];
         let mut checkpoints = vec![];
+
         match args.at(0) {
             "report" => tasks.push(self.task_report(args)),
             "milestone" => migrations.push(milestone(args)),
@@ -508,6 +518,7 @@ impl Bench {
             "keeps" | "copied" | "misses" | "replicate" | "stall" | "disk" | "faults" => {}
             other => panic!("unknown command: {other}"),
         }
+
         let all_checkpoints = args.at(0) == "keeps";
         let discarded_volumes = vec![];
         let replicas = self.replica_reports(args);
@@ -540,6 +551,7 @@ impl Bench {
                 outcome: ReplicationOutcome::Missing,
             }];
         }
+
         if args.at(0) == "copied" {
             let generation = args.key("idle").map(|number| number.parse().unwrap());
             let dir = self
@@ -552,14 +564,17 @@ impl Bench {
                 .dir;
             return vec![ReplicaReport { dir, outcome: stored(generation) }];
         }
+
         let here = name(args.at(1));
         let assignments = self.state.nodes().keys().flat_map(|from| {
             assignment(&self.state, from).volumes.into_values().map(move |duty| (from, duty))
         });
+
         let report = |(from, duty): (&NodeName, VolumeAction)| {
             let VolumeAction::Send { node, replica_dir, generation, idle, .. } = duty else {
                 return None;
             };
+
             let outcome = match args.at(0) {
                 "replicate" if node == here => stored(idle.then_some(generation)),
                 "stall" if *from == here => ReplicationOutcome::Failed { reason: args.rest(2) },
@@ -567,6 +582,7 @@ impl Bench {
             };
             Some(ReplicaReport { dir: replica_dir, outcome })
         };
+
         assignments.filter_map(report).collect()
     }
 
@@ -575,6 +591,7 @@ impl Bench {
         let epoch = self.state.task(&id).unwrap().epoch;
         let epoch =
             args.key("epoch").map_or(epoch, |text| dray_model::Epoch(text.parse().unwrap()));
+
         TaskReport {
             message: args.rest(4),
             restarts: args.key("restarts").map_or(0, |text| text.parse().unwrap()),
@@ -615,6 +632,7 @@ impl Bench {
             ..TaskReport::new(task.task, task.epoch, done(task.desired), self.now_ms)
         });
         let tasks = tasks.collect();
+
         let session = self.state.session(node).unwrap_or(0);
         let migrations = vec![];
         let images = vec![];
@@ -622,6 +640,7 @@ impl Bench {
         let discarded =
             assigned.volumes.into_iter().filter(|(_, duty)| *duty == VolumeAction::Discard);
         let all_checkpoints = false;
+
         let discarded_volumes = discarded.map(|(dir, _)| dir).collect();
         let replicas = vec![];
         let op = Op::Report(NodeReport {
@@ -637,6 +656,7 @@ impl Bench {
             disk_pressure: None,
             failures: None,
         });
+
         show::result(&self.apply(None, op))
     }
 
@@ -677,11 +697,13 @@ fn node_info(number: u8, args: &ScriptArgs<'_>) -> NodeInfo {
     let disk: MemoryBytes = args.key("disk").unwrap_or("0").parse().unwrap();
     let criu = args.key("criu").unwrap_or("4.2.1").into();
     let listed = |key: &str| args.key(key).into_iter().flat_map(|text| text.split(','));
+
     let dirty_tracking = listed("tracking").map(|word| match word {
         "wp" => DirtyTracking::WriteProtect,
         "sd" => DirtyTracking::SoftDirty,
         other => panic!("unknown dirty tracking: {other}"),
     });
+
     let cpu_features =
         CpuFeatures { flags: listed("features").map(Into::into).collect(), xsave_bytes: 0 };
     let dirty_tracking = dirty_tracking.collect();
@@ -717,6 +739,7 @@ fn namespace(args: &ScriptArgs<'_>) -> Op {
         limits: Quantities { memory: bytes("limits"), ..Quantities::default() },
         ..Quota::default()
     };
+
     let default_limits = Quantities { memory: bytes("default-limit"), ..Quantities::default() };
     let spec =
         ObjectSpec::Namespace(NamespaceSpec { quota, default_limits, ..NamespaceSpec::default() });
@@ -743,6 +766,7 @@ fn volumes(args: &ScriptArgs<'_>) -> Vec<serde_json::Value> {
             "size": args.key("size").unwrap_or("10Gi"), "reserve": args.key("reserve"),
         })
     };
+
     args.key("volume")
         .into_iter()
         .flat_map(|paths| paths.split(','))
@@ -756,6 +780,7 @@ fn spec(args: &ScriptArgs<'_>) -> WorkloadSpec {
     let requests = serde_json::json!({"memory": args.key("memory"), "cpu": args.key("cpu")});
     let ends = matches!(args.key("kind"), Some("job" | "cron"));
     let number = |key: &str| args.key(key).map_or(1, |text| text.parse::<u32>().unwrap());
+
     let job = ends.then(|| {
         let deadline = args.key("deadline");
 let keep = args.key("keep-for");
@@ -764,6 +789,7 @@ let keep = args.key("keep-for");
             "ttlAfterFinished": keep,
         })
     });
+
     let cron = args.key("cron").map(|schedule| {
         serde_json::json!({"schedule": schedule, "concurrencyPolicy": args.key("if-running").unwrap_or("forbid")})
     });
@@ -771,6 +797,7 @@ let keep = args.key("keep-for");
         let keep: u32 = args.key("keep").unwrap_or("3").parse().unwrap();
         serde_json::json!({"interval": every, "keep": keep})
     });
+
     let spec: WorkloadSpec = serde_json::from_value(serde_json::json!({
         "kind": args.key("kind").unwrap_or("service"), "replicas": replicas, "checkpoint": checkpoint,
         "job": job, "cron": cron, "maxUnavailable": args.key("may-be-missing").map(|_| number("may-be-missing")),
@@ -803,6 +830,7 @@ let keep = args.key("keep-for");
         },
     }))
     .unwrap();
+
     balancing::with_rules(spec, args).with_defaults()
 }
 
@@ -824,6 +852,7 @@ fn milestone(args: &ScriptArgs<'_>) -> MigrationReport {
         "failed" => Milestone::Failed { failure: args.rest(5) },
         other => panic!("unknown milestone: {other}"),
     };
+
     MigrationReport {
         migration: args.at(2).parse().unwrap(),
         side,

@@ -31,10 +31,12 @@ fn check(name: &str, script: &str) {
             None => {}
         }
     }
+
     if std::env::var_os("UPDATE_SCRIPTS").is_some() {
         let file = format!("{}/tests/scripts/{name}.txt", env!("CARGO_MANIFEST_DIR"));
         return std::fs::write(file, actual).unwrap();
     }
+
     assert!(actual == script, "script output differs; actual output:\n{actual}");
 }
 
@@ -148,6 +150,7 @@ fn with_checkpoint_policy(workload: &str) -> Bench {
     ] {
         bench.run(command);
     }
+
     bench
 }
 
@@ -175,6 +178,7 @@ fn checkpoint_chain_length_is_limited() {
         bench.run(&format!("taken node-1 {last} sha256:{nth}"));
         bench.run("wait 60");
     }
+
     let refused = bench.run(&format!("checkpoint redis-0 mine base={last}"));
     assert!(refused[0].contains("is at the maximum chain length"), "{refused:?}");
     assert_eq!(bench.run("plan"), ["checkpoint redis-0 (due by the workload's checkpoint policy)"]);
@@ -183,11 +187,13 @@ fn checkpoint_chain_length_is_limited() {
 #[test]
 fn failed_checkpoints_count_as_attempts() {
     const TASKS: usize = 30;
+
     let mut bench = with_checkpoint_policy(&format!("apply redis replicas={TASKS} every=60s"));
     for nth in 0..TASKS {
         assert_eq!(bench.run("step").len(), 1, "after {nth}");
         let name = checkpoint_in_progress(&mut bench);
         bench.run(&format!("failed node-1 {name} no room"));
     }
+
     assert_eq!(bench.run("plan"), [""; 0]);
 }

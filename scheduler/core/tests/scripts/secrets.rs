@@ -16,11 +16,13 @@ pub(crate) fn op(args: &ScriptArgs<'_>) -> Op {
     if args.at(0) == "unsecret" {
         return Op::DeleteSecret { id };
     }
+
     let sealed = |value: &str| SealedValue {
         ciphertext: value.into(),
         fingerprint: value.parse().unwrap(),
         ..SealedValue::default()
     };
+
     let pairs = args.at(2).split(',').map(|pair| pair.split_once(':').unwrap());
     let mode = serde_json::from_value(args.key("mode").unwrap_or("Replace").into()).unwrap();
     let deferred = args.key("deferred").into_iter().map(|name| name.parse().unwrap()).collect();
@@ -44,6 +46,7 @@ pub(crate) fn files(args: &ScriptArgs<'_>) -> Vec<SecretFile> {
             on_change,
         })
     };
+
     [("file", OnChange::Restart), ("live", OnChange::Update)].into_iter().filter_map(file).collect()
 }
 
@@ -60,8 +63,10 @@ pub(crate) fn pins(state: &State) -> Vec<String> {
             lines.extend(source.select(values).map(line));
         }
     }
+
     lines.extend(
         state.secrets().map(|secret| format!("{}: {} former", secret.id, secret.previous.len())),
     );
+
     lines
 }

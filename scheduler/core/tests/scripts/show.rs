@@ -56,6 +56,7 @@ pub(crate) fn conditions(state: &State, object: &str, now_ms: u64) -> Vec<String
         }
         _ => panic!("{object} has no conditions"),
     };
+
     let line = |Condition { kind, status, failed, reason, message }| {
         let failed = if failed { " failed" } else { "" };
         format!("{kind}={status}{failed} ({reason}) {message}").trim_end().to_owned()
@@ -161,6 +162,7 @@ pub(crate) fn revisions(workload: &Workload) -> Vec<String> {
             .failure
             .as_ref()
             .map(|failure| format!(", failed: {}: {}", failure.task, failure.reason));
+
         format!(
             "revision {number} {} ({:?}){}",
             known.image,
@@ -168,6 +170,7 @@ pub(crate) fn revisions(workload: &Workload) -> Vec<String> {
             failure.unwrap_or_default()
         )
     };
+
     let rollout = workload.rollout.map(|rollout| {
         let back = rollout
             .from
@@ -178,6 +181,7 @@ pub(crate) fn revisions(workload: &Workload) -> Vec<String> {
             if rollout.paused { ", paused" } else { "" }
         )
     });
+
     let run = |(number, run): (&u64, &JobRun)| {
         let how = match (&run.failure, run.ended_ms) {
             (Some(failure), _) => format!("failed: {}: {}", failure.task, failure.reason),
@@ -186,6 +190,7 @@ pub(crate) fn revisions(workload: &Workload) -> Vec<String> {
         };
         format!("run {number} {how}")
     };
+
     workload
         .revisions
         .iter()
@@ -213,10 +218,12 @@ pub(crate) fn task(state: &State, task: &Task) -> String {
     if let Some(checkpoint) = &task.suspended {
         line += &format!(" suspended by {checkpoint}");
     }
+
     let reason = reason(state, task);
     if !reason.is_empty() {
         line += &format!(": {reason}");
     }
+
     line
 }
 
@@ -238,6 +245,7 @@ pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
     let migrations = assignment.migrations.values().map(migration_assignment);
     let routes = assignment.routes.iter().map(|(ip, via)| format!("{ip} via {via}"));
     let images = assignment.images.values().map(image);
+
     let checkpoints = assignment.checkpoints.values().map(checkpoint_assignment);
     let volumes = assignment.volumes.iter().map(|(dir, duty)| match duty {
         VolumeAction::Discard => format!("discard {dir}"),
@@ -251,6 +259,7 @@ pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
         VolumeAction::Retain => format!("retain {dir}"),
         VolumeAction::Keep { from, .. } => format!("keep {dir} from {from}"),
     });
+
     tasks.chain(migrations).chain(routes).chain(images).chain(checkpoints).chain(volumes).collect()
 }
 
@@ -266,6 +275,7 @@ pub(crate) fn volume(v: &Volume) -> String {
         )
     };
     let retired = v.retired_replica.iter().map(|copy| replica("retired replica", copy));
+
     let bases = v.bases.iter().map(|base| format!(", base on {} in {}", base.node, base.dir));
     let error = v.replication_error.iter().map(|error| format!("; {error}"));
     let copy: String = v
@@ -276,6 +286,7 @@ pub(crate) fn volume(v: &Volume) -> String {
         .chain(bases)
         .chain(error)
         .collect();
+
     format!("{} {} {} {used}, in {}{copy}", v.id, v.node, MemoryBytes(v.size_bytes), v.dir)
 }
 
@@ -318,6 +329,7 @@ pub(crate) fn checkpoint(c: &Checkpoint) -> String {
     if c.deleted {
         line += " (deleted)";
     }
+
     line + &c.failure.as_ref().map(|failure| format!(": {failure}")).unwrap_or_default()
 }
 

@@ -100,6 +100,7 @@ impl Credential {
                 if token.expires_ms <= now_ms {
                     return Err(AuthenticationError::Expired(id.clone()));
                 }
+
                 Ok(Identity {
                     name: name.clone(),
                     spec: spec.clone(),
@@ -134,10 +135,12 @@ mod tests {
     #[test]
     fn only_the_exact_unexpired_token_authenticates() {
         use AuthenticationError::{Expired, Malformed, UnknownToken};
+
         let mut state = State::new("10.88.0.0/16".parse().unwrap());
         let (id, text) = new_token("admin", [7; 32]);
         let user = "admin".into();
         let description = String::new();
+
         let token = NewToken {
             user,
             id: id.clone(),
@@ -147,6 +150,7 @@ mod tests {
             renewable: false,
         };
         apply(&mut state, 1, &Command::new(100, Op::CreateToken(token))).result.unwrap();
+
         for (header, now_ms, expected) in [
             (format!("Bearer {text}"), 109, Ok("admin".to_owned())),
             (format!("bearer  {text} "), 0, Ok("admin".to_owned())),
@@ -161,6 +165,7 @@ mod tests {
                 Credential::of_header(&header).and_then(|one| one.authenticate(&state, now_ms));
             assert_eq!(identity.map(|identity| identity.name), expected, "{header}");
         }
+
         assert!(Credential::Certificate(ROOT.into()).authenticate(&state, 0).is_err());
     }
 }

@@ -72,10 +72,12 @@ where
             Err(status) => status,
         };
         self.remaining.pop_front();
+
         let error = agent_error(&status, &node);
         let Some((next, _)) = self.remaining.front().filter(|_| is_node_failure(&status)) else {
             return Err(error);
         };
+
         // Drop the advice after the semicolon: it only applies when no node is left.
         let cause = error.message().split(';').next().unwrap_or_default();
         Ok(Some((

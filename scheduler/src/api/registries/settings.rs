@@ -19,6 +19,7 @@ pub(super) fn entries(registry: &RegistrySettings) -> SecretEntries {
         ("mirrors", &mirrors),
         ("keys.pem", &registry.keys_pem),
     ];
+
     all.into_iter()
         .filter(|(_, value)| !value.is_empty())
         .map(|(key, value)| (key.into(), value.into()))
@@ -33,6 +34,7 @@ pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> RegistrySetti
             .map(|value| String::from_utf8_lossy(value).into_owned())
             .unwrap_or_default()
     };
+
     RegistrySettings {
         host: host.into(),
         username: text("username"),
@@ -70,18 +72,21 @@ pub(super) fn check(registry: &RegistrySettings) -> Result<(), ValidationError> 
             reject("host", why)
         };
     }
+
     if !is_host(&registry.host) {
         return reject(
             "host",
             "must be a registry host as in an image name: registry.example.com or HOST:PORT",
         );
     }
+
     if !registry.mirrors.iter().all(|mirror| is_host(&mirrored(mirror, "").0)) {
         return reject("mirror", "must be HOST, HOST:PORT or HOST/PREFIX, without https://");
     }
     if registry.username.is_empty() != registry.password.is_empty() {
         return reject("password", "login requires both a username and a password");
     }
+
     Ok(())
 }
 
@@ -132,17 +137,20 @@ mod tests {
             check(&RegistrySettings { mirrors: vec!["https://m.example".into()], ..full.clone() })
                 .is_err()
         );
+
         let other = merged(&RegistrySettings::default(), &shared_defaults(full.clone()));
         assert_eq!(
             entries(&other).into_keys().collect::<Vec<_>>(),
             ["authorities.pem", "keys.pem", "proxy"]
         );
         assert!(!format!("{full:?}").contains("hunter"));
+
         assert!(
             entries(&redacted(full))
                 .values()
                 .all(|value| !String::from_utf8_lossy(value).contains("hunter"))
         );
+
         assert_eq!(mirrored("m.example/cache", "a/b"), ("m.example".into(), "cache/a/b".into()));
     }
 }

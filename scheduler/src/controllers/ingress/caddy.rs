@@ -53,6 +53,7 @@ impl Caddy {
             ExecStart { task: self.task.clone(), command, stdin: true, ..Default::default() };
         let inputs =
             [Input::Start(start), Input::Stdin(pem.to_vec().into()), Input::StdinClosed(true)];
+
         // The end of the requests would end the command.
         let requests = tokio_stream::iter(inputs.map(|input| ExecRequest { message: Some(input) }))
             .chain(tokio_stream::pending());
@@ -67,6 +68,7 @@ impl Caddy {
                     Some(Output::Stdout(_)) | None => {}
                 }
             }
+
             let stderr = String::from_utf8_lossy(&stderr);
             match stderr.lines().rev().find_map(|line| line.strip_prefix("Error: ")) {
                 Some(error) => Ok(Some(explain(error))),
@@ -78,6 +80,7 @@ impl Caddy {
                 }
             }
         };
+
         timeout(CALL_TIMEOUT, run).await?
     }
 
@@ -99,6 +102,7 @@ impl Caddy {
             .certificates
             .into_iter()
             .filter_map(|(host, der)| Some((host, certificates::describe(&der)?)));
+
         Ok(found.loaded.then(|| parsed.collect()))
     }
 
@@ -109,6 +113,7 @@ impl Caddy {
             tail_lines: Some(LOG_LINES),
             ..Default::default()
         };
+
         let read = async {
             let mut responses = self.agent.clone().logs(request).await?.into_inner();
             let mut log = String::new();
@@ -119,6 +124,7 @@ impl Caddy {
             }
             Ok(log)
         };
+
         timeout(CALL_TIMEOUT, read).await?
     }
 }

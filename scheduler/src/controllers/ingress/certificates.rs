@@ -33,12 +33,14 @@ pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
         .ok()?
         .into_iter()
         .flat_map(|names| &names.value.general_names);
+
     let alternatives = alternatives.filter_map(|name| match name {
         GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => {
             Some(*name)
         }
         _ => None,
     });
+
     // Caddy decodes more string types than this parser does.
     let common: Vec<_> = certificate
         .subject()
@@ -47,6 +49,7 @@ pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
         .collect::<Option<_>>()?;
     let mut names: Vec<_> = alternatives.chain(common).map(str::to_lowercase).collect();
     names.dedup();
+
     names.iter().all(|name| !name.strip_prefix("*.").unwrap_or(name).contains('*')).then_some(names)
 }
 
@@ -73,6 +76,7 @@ pub(super) fn orders(log: &str) -> BTreeMap<String, Option<String>> {
         identifier: String,
         error: Option<String>,
     }
+
     let lines = log.lines().filter_map(|line| serde_json::from_str::<Line>(line).ok());
     let orders = lines.filter(|line| ["tls.obtain", "tls.renew"].contains(&line.logger.as_str()));
     let outcome = |Line { msg, identifier, mut error, .. }| {
@@ -120,6 +124,7 @@ not JSON
 {"logger":"tls.obtain","msg":"certificate obtained successfully","identifier":"a.test"}
 {"logger":"tls.obtain","msg":"obtaining certificate","identifier":"b.test"}
 {"logger":"http.log.error","msg":"x","identifier":"c.test","error":"dial"}"#;
+
         assert_eq!(
             orders(log),
             [("a.test".into(), None), ("b.test".into(), Some("no such host".into()))].into()

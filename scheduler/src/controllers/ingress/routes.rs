@@ -44,16 +44,19 @@ impl Routes {
         if self.file.0.get(name).is_some_and(|old| old == text) {
             return Ok(None);
         }
+
         let bytes = text.len() + pem.map_or(0, |(_, content)| content.len());
         ensure!(
             bytes <= SECTION_BYTES_MAX,
             "a host's routes and certificate may take {} KiB",
             SECTION_BYTES_MAX >> 10
         );
+
         let mut next = self.clone();
         next.file.0.insert(name.into(), text.into());
         next.pems.extend(pem.cloned());
         next.pems.retain(|file, _| next.file.0.values().any(|text| text.contains(file)));
+
         let bytes = next.file.render().len()
             + next.pems.values().map(|content| content.len() + 64).sum::<usize>();
         ensure!(
@@ -61,6 +64,7 @@ impl Routes {
             "the ingress is full: its routes and certificates may take {} KiB",
             BYTES_MAX >> 10
         );
+
         if let Some((owner, _)) =
             name.split_once('/').filter(|(owner, _)| *owner != namespace::DEFAULT)
         {
@@ -70,6 +74,7 @@ impl Routes {
                 NAMESPACE_BYTES_MAX >> 10
             );
         }
+
         for other in next.file.0.keys() {
             if let Some(host) = next.shadowed(name, other) {
                 bail!("the certificate is also for {host}, which belongs to another namespace");
@@ -78,6 +83,7 @@ impl Routes {
                 bail!("another namespace's certificate is also for this host; use `tlsSecret`");
             }
         }
+
         Ok(Some(next))
     }
 
@@ -116,6 +122,7 @@ mod tests {
             names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(),
         )
         .unwrap();
+
         certificates::bundle(
             made.cert.pem().as_bytes(),
             made.signing_key.serialize_pem().as_bytes(),
@@ -130,6 +137,7 @@ mod tests {
             "https://evil.test 0-1.pem",
             Some(("0-1.pem".to_owned(), pem(&["evil.test", "*.shop.test"]))),
         );
+
         let shop = ("shop/www.shop.test", "https://www.shop.test", None);
         for (first, second) in [(&evil, &shop), (&shop, &evil)] {
             let routes =
@@ -138,6 +146,7 @@ mod tests {
                 routes.with(second.0, second.1, second.2.as_ref()).unwrap_err().to_string();
             assert!(refusal.contains("another namespace"), "{refusal}");
         }
+
         assert_eq!(certificates::names(&pem(&["evil.test", "*.*.test"])), None);
         assert!(
             Routes::default()

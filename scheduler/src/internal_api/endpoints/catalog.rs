@@ -49,6 +49,7 @@ impl Catalog {
         let mut has_new_nodes = is_behind;
         let mut touched = BTreeSet::new();
         let mut tasks = BTreeSet::new();
+
         for change in changes.into_iter().flatten() {
             match change {
                 Change::Workload(name) => drop(touched.insert(name.clone())),
@@ -63,21 +64,26 @@ impl Catalog {
                 | Change::Event(_) => {}
             }
         }
+
         if self.index == 0 || is_behind {
             touched.extend(self.services.keys().chain(state.workloads().keys()).cloned());
         }
+
         self.index = state.applied();
         for task in tasks {
             if !touched.contains(&task.workload) && !self.put_member(state, task) {
                 touched.insert(task.workload.clone());
             }
         }
+
         for name in touched {
             self.put(service(state, &name), name);
         }
+
         debug_assert!(
             self.services.iter().all(|(name, (_, known))| *known == service(state, name))
         );
+
         if has_new_nodes {
             let node = |node: &dray_model::Node| {
                 let can = &node.info.capabilities;
@@ -90,6 +96,7 @@ impl Catalog {
             };
             self.put_nodes(state.nodes().values().map(node).collect());
         }
+
         self.version != before
     }
 
@@ -103,6 +110,7 @@ impl Catalog {
         else {
             return false;
         };
+
         let new = state.task(id).map(|task| member(task, is_ready(state, task)));
         if service.tasks.get(&id.slot) != new.as_ref() {
             match new {
@@ -111,6 +119,7 @@ impl Catalog {
             };
             self.mark_changed(id.workload.clone());
         }
+
         true
     }
 
@@ -129,6 +138,7 @@ impl Catalog {
         if known.map(|(_, known)| known) == Some(&service) || known.is_none() && service.is_none() {
             return;
         }
+
         let is_removal = service.is_none();
         *self.mark_changed(name) = service;
         if is_removal
@@ -155,6 +165,7 @@ impl Catalog {
         if known == Some(self.version) {
             return None;
         }
+
         let changed =
             self.changed.range(known.map_or(0, |known| known + 1)..).map(|(_, name)| name);
         let service =
@@ -180,6 +191,7 @@ fn service(state: &State, name: &WorkloadName) -> Option<Service> {
             && !task.paused;
         (task.id.slot, member(task, if falls_back { runs } else { is_ready(state, task) }))
     };
+
     Some(Service {
         address: workload.service_ip,
         tasks: state.tasks_of(name).map(slot).collect(),
@@ -246,6 +258,7 @@ mod tests {
         );
         catalog.put(service(1), name(1));
         catalog.put(service(2), name(2));
+
         let whole = catalog.since(&mut second).unwrap();
         assert_eq!((whole.is_full, whole.services.len()), (true, 2));
         let delta = catalog.since(&mut first).unwrap();
@@ -253,6 +266,7 @@ mod tests {
         catalog.put(service(1), name(1));
         assert_eq!(catalog.since(&mut first), None, "nothing has changed");
         catalog.put(None, name(1));
+
         let delta = catalog.since(&mut second).unwrap();
         assert_eq!(delta.services, [(name(1), None)].into());
         assert_eq!(catalog.since(&mut None).unwrap().services, [(name(2), service(2))].into());
@@ -263,10 +277,12 @@ mod tests {
         let mut catalog = Catalog::default();
         let mut reader = None;
         catalog.since(&mut reader);
+
         for number in 0..=TOMBSTONES_MAX {
             catalog.put(service(1), name(number));
             catalog.put(None, name(number));
         }
+
         assert!(catalog.services.is_empty() && catalog.changed.is_empty());
         assert!(catalog.since(&mut reader).unwrap().is_full);
     }

@@ -45,6 +45,7 @@ impl EndpointMap {
             Err(_) => self.everything(state),
         };
         let mut present: BTreeMap<Change, Option<Location>> = BTreeMap::new();
+
         for change in changed {
             let location = location_of(state, &change);
             if let Change::Node(name) = &change
@@ -57,8 +58,10 @@ impl EndpointMap {
             } else if !matches!(change, Change::Task(_)) {
                 continue;
             }
+
             present.insert(change, location);
         }
+
         self.index = state.applied();
         self.position = state.identity().position();
         self.replace(present)
@@ -82,12 +85,14 @@ impl EndpointMap {
                 before.insert(address, self.nodes.remove(&address));
             }
         }
+
         for (object, location) in present {
             let Some((address, node)) = location else { continue };
             before.entry(address).or_default();
             self.nodes.insert(address, node);
             self.locations.insert(object, (address, node));
         }
+
         let moved =
             before.into_iter().filter(|(address, node)| self.nodes.get(address) != node.as_ref());
         moved.map(|(address, _)| address).collect()

@@ -66,13 +66,16 @@ impl Subscribers {
         if let Some(former) = self.by_node.get(&node).copied() {
             self.close(former);
         }
+
         let stream = StreamId(self.next);
         let wake = Arc::new(Notify::new());
         self.next += 1;
         self.by_node.insert(node.clone(), stream);
+
         let addresses = BTreeSet::new();
         let pending = BTreeSet::new();
         self.streams.insert(stream, Subscriber { node, addresses, pending, wake: wake.clone() });
+
         (stream, wake)
     }
 
@@ -104,9 +107,11 @@ impl Subscribers {
         if wanted.is_empty() {
             return Ok(());
         }
+
         for address in &wanted {
             self.by_address.entry(*address).or_default().insert(stream);
         }
+
         subscriber.addresses.extend(&wanted);
         subscriber.mark_pending(wanted);
         Ok(())
@@ -173,16 +178,19 @@ mod tests {
         let (two, _) = followers.open(node("node-2"));
         followers.subscribe(one, addresses([1, 2])).unwrap();
         followers.subscribe(two, addresses([2, 3])).unwrap();
+
         assert_eq!(
             followers.take_pending(one),
             Some(addresses([1, 2])),
             "each address is sent once on subscription"
         );
+
         assert_eq!(followers.take_pending(two), Some(addresses([2, 3])));
         followers.moved(&addresses([1, 4]));
         followers.moved(&addresses([1, 2]));
         followers.unsubscribe(two, &addresses([2]));
         assert_eq!(followers.take_pending(one), Some(addresses([1, 2])));
+
         assert_eq!(followers.take_pending(two), Some(addresses([])));
     }
 
@@ -191,6 +199,7 @@ mod tests {
         let mut followers = Subscribers::default();
         let (first, _) = followers.open(node("node-1"));
         followers.subscribe(first, addresses([1])).unwrap();
+
         let (second, _) = followers.open(node("node-1"));
         assert_eq!(followers.take_pending(first), None, "a node has one stream");
         followers.subscribe(second, addresses([2])).unwrap();
@@ -198,6 +207,7 @@ mod tests {
         followers.moved(&addresses([1, 2]));
         assert_eq!(followers.take_pending(second), Some(addresses([2])));
         followers.close(second);
+
         assert!(
             followers.streams.is_empty()
                 && followers.by_node.is_empty()

@@ -35,6 +35,7 @@ impl SessionService {
             Ok(()) | Err(LogMismatch::Behind { .. }) => self.cluster.record_rejection(node, None),
             Err(mismatch) => return Err(self.refuse(node, mismatch)),
         }
+
         handle.cluster_id().ok_or(ReadError::Uninitialized)?;
         self.ensure_leader().await?;
         let term = handle.status().term;
@@ -50,10 +51,12 @@ impl SessionService {
                 self.refuse(node, mismatch)
             });
         }
+
         self.sessions.admission().record_response(term, node);
         if is_on_hold() {
             return Err(refusal_status(Refusal::ClusterOnHold));
         }
+
         let serving = timeout(ADMISSION_WAIT, self.sessions.until_serving()).await;
         serving.map_err(|_| {
             Status::unavailable(
@@ -90,6 +93,7 @@ impl SessionService {
         if is_known {
             return Ok(());
         }
+
         let op = Op::HoldCluster { node: node.clone(), seen };
         self.cluster.propose_as_leader(op).await?;
         self.sessions.admission().record_response(term, &node);
@@ -98,6 +102,7 @@ impl SessionService {
             "the cluster is on hold: {}; see docs/recovery.md",
             LogMismatch::Behind { seen }
         );
+
         Ok(())
     }
 

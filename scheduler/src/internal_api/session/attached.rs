@@ -107,6 +107,7 @@ impl ActiveSession {
             reason = ended.as_ref().map(Status::message),
             "agent detached"
         );
+
         if let Some(status) = ended {
             // Sending fails only if the agent has disconnected.
             let _ = self.queue.send(Err(status)).await;
@@ -121,6 +122,7 @@ impl ActiveSession {
         let mut changed = true;
         let mut refresh = interval(IMAGE_SOURCE_REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let queue = self.queue.clone();
             // Cancel safe: only the first arm could lose data, and tonic buffers a partially read
@@ -145,6 +147,7 @@ impl ActiveSession {
                 () = queue.closed() => return None,
             }
             self.propose_reports();
+
             self.confirm();
         }
     }
@@ -172,6 +175,7 @@ impl ActiveSession {
             Some(Hello(_)) => return Err(invalid("hello", "must be sent only once")),
             None => return Err(invalid("message", "is required")),
         }
+
         Ok(())
     }
 
@@ -201,6 +205,7 @@ impl ActiveSession {
         let handle = self.cluster.handle();
         let (own, now_ms) =
             handle.view(|state| (state.usage(&self.name).tasks.len(), handle.now_ms(state)));
+
         // Ignore a report with far more entries than the node has tasks, to bound memory and CPU
         // use.
         let entries =
@@ -208,6 +213,7 @@ impl ActiveSession {
         if entries > 2 * own + 1000 {
             return;
         }
+
         let report = report_from_wire(report, now_ms);
         let arrived = self.cluster.with_metrics(|state, metrics, now_ms| {
             state.node(&self.name).map(|node| metrics.record(state, node, report, now_ms))
@@ -234,6 +240,7 @@ impl ActiveSession {
                 self.transfers.record(id, progress);
             }
         }
+
         Ok(())
     }
 
@@ -253,14 +260,17 @@ impl ActiveSession {
         if self.proposals.len() >= PROPOSALS_MAX {
             return;
         }
+
         let in_flight = !self.proposals.is_empty();
         let Some(mut op) = self.pending_reports.take(in_flight) else { return };
         self.cluster.handle().view(|state| drop_foreign(state, &mut op));
+
         // Skip a redundant report only if no proposal is in flight, since that proposal may still
         // change the state.
         if !in_flight && self.cluster.handle().view(|state| is_redundant(state, &op)) {
             return;
         }
+
         let cluster = self.cluster.clone();
         self.proposals.push(Box::pin(async move { cluster.propose_as_leader(op).await }));
     }
@@ -272,6 +282,7 @@ impl ActiveSession {
         if !self.confirming.is_empty() {
             return;
         }
+
         if let Some(sequence) = self.unconfirmed.take() {
             let handle = self.cluster.handle().clone();
             let at = self.sessions.next_confirmation();
@@ -307,11 +318,13 @@ impl ActiveSession {
             (next, diff, lacks_images)
         });
         self.lacks_images = lacks_images;
+
         let message = match diff {
             None => Message::Full(next.clone().into()),
             Some(diff) => Message::Diff(diff?.into()),
         };
         self.sent = Some(next);
+
         Some(message)
     }
 }

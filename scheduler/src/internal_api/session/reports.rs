@@ -62,17 +62,20 @@ impl PendingReports {
             let problem = format!("pending reports exceed {PENDING_BYTES_MAX} bytes");
             return Err(ValidationError::field("report", problem));
         }
+
         let tasks: Vec<TaskReport> = convert_all(report.tasks)?;
         let mut migrations: Vec<MigrationReport> = convert_all(report.migrations)?;
         for report in migrations.iter_mut() {
             report.stats.bound();
         }
+
         let checkpoints: Vec<CheckpointReport> = convert_all(report.checkpoints)?;
         let images: Vec<ImageReport> = convert_all(report.images)?;
         if self.batch.images.len() + images.len() > IMAGES_MAX {
             let problem = format!("exceeds the limit of {IMAGES_MAX} images");
             return Err(ValidationError::field("images", problem));
         }
+
         let discarded = report.discarded_volumes.iter().map(|dir| dir.parse::<VolumeDir>());
         let discarded = discarded.collect::<Result<Vec<_>, _>>();
         let discarded = discarded
@@ -81,6 +84,7 @@ impl PendingReports {
         self.urgent |= migrations.iter().any(|report| blocks_frozen_task(&report.milestone));
         self.urgent |= checkpoints.iter().any(|report| may_block_frozen_task(&report.event));
         self.bytes = bytes;
+
         self.warnings.extend(report.warnings.into_iter().map(
             |wire::NodeWarning { reason, message, task }| AgentWarning {
                 reason,
@@ -88,6 +92,7 @@ impl PendingReports {
                 task: task.parse().ok(),
             },
         ));
+
         self.warnings.truncate(WARNINGS_MAX);
         self.batch.tasks.extend(tasks);
         self.batch.migrations.extend(migrations);
@@ -96,9 +101,11 @@ impl PendingReports {
         self.batch.all_checkpoints |= report.all_checkpoints;
         self.batch.discarded_volumes.extend(discarded);
         self.batch.replicas.extend(replicas);
+
         if let Some(failures) = report.failures {
             self.batch.failures = Some(parse_failures(failures));
         }
+
         self.batch.disk_pressure = report.disk_pressure.or(self.batch.disk_pressure);
         Ok(())
     }
@@ -109,6 +116,7 @@ impl PendingReports {
         if in_flight && !self.urgent {
             return None;
         }
+
         // Warnings use a separate command and go last, because a frozen task may be waiting for the
         // other reports.
         let warnings = std::mem::take(&mut self.warnings);
@@ -123,6 +131,7 @@ impl PendingReports {
                 warnings,
             });
         }
+
         Some(Op::Report(std::mem::replace(self, PendingReports { warnings, ..empty }).batch))
     }
 }
@@ -148,21 +157,26 @@ fn convert_all<W: TryInto<T>, T>(messages: Vec<W>) -> Result<Vec<T>, W::Error> {
 /// cluster state.
 fn truncate_texts(report: &mut wire::Report) {
     use wire::checkpoint_report::Event;
+
     for task in report.tasks.iter_mut() {
         shorten(&mut task.message, MESSAGE_BYTES_MAX);
     }
+
     for migration in report.migrations.iter_mut() {
         shorten(&mut migration.failure, FAILURE_BYTES_MAX);
     }
+
     for warning in &mut report.warnings {
         shorten(&mut warning.reason, REASON_BYTES_MAX);
         shorten(&mut warning.message, MESSAGE_BYTES_MAX);
     }
+
     for copy in &mut report.replicas {
         if let Some(wire::replica_report::Outcome::Failure(reason)) = &mut copy.outcome {
             shorten(reason, MESSAGE_BYTES_MAX);
         }
     }
+
     for update in report.checkpoints.iter_mut().filter_map(|checkpoint| checkpoint.event.as_mut()) {
         match update {
             Event::Failed(failure) => shorten(failure, FAILURE_BYTES_MAX),
@@ -225,10 +239,12 @@ mod tests {
         waiting.add(milestone(wire::Milestone::Prepared)).unwrap();
         assert_eq!(waiting.take(true), None);
         waiting.add(milestone(wire::Milestone::Restored)).unwrap();
+
         let Some(Op::Report(NodeReport { migrations, .. })) = waiting.take(true) else {
             panic!("expected a report")
         };
         assert_eq!(migrations.len(), 2);
+
         assert_eq!(waiting.take(false), None);
     }
 
@@ -238,6 +254,7 @@ mod tests {
             file: Some(dray_proto::v1::CheckpointFile::default()),
             stats: None,
         };
+
         let report = |update| wire::Report {
             checkpoints: vec![wire::CheckpointReport {
                 checkpoint: "a".into(),
@@ -245,10 +262,12 @@ mod tests {
             }],
             ..Default::default()
         };
+
         let mut waiting = pending();
         waiting.add(report(wire::checkpoint_report::Event::Held("sha256:a".into()))).unwrap();
         assert_eq!(waiting.take(true), None);
         waiting.add(report(wire::checkpoint_report::Event::Taken(taken))).unwrap();
+
         let Some(Op::Report(NodeReport { checkpoints, .. })) = waiting.take(true) else {
             panic!("expected a report")
         };
@@ -271,10 +290,12 @@ mod tests {
             report.migrations[0].failure = failure.into();
             report
         };
+
         let mut waiting = pending();
         let failure = "ü".repeat(4000);
         waiting.add(failed(&failure)).unwrap();
         assert!((0..2000).any(|_| waiting.add(failed(&failure)).is_err()));
+
         assert_eq!(waiting.batch.migrations[0].milestone, Milestone::Failed { failure });
     }
 
@@ -292,10 +313,12 @@ mod tests {
         waiting.add(wire::Report { warnings, ..milestone(wire::Milestone::Restored) }).unwrap();
         assert!(matches!(waiting.take(true), Some(Op::Report { .. })));
         assert_eq!(waiting.take(true), None);
+
         let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(false) else {
             panic!("expected warnings")
         };
         assert_eq!(warnings.len(), WARNINGS_MAX);
+
         assert_eq!(waiting.take(false), None);
     }
 

@@ -38,8 +38,10 @@ fn main() -> Result<()> {
     while !counting.is_finished() {
         std::thread::sleep(Duration::from_millis(50));
     }
+
     let tally = counting.stop();
     println!("{}", serde_json::to_string_pretty(&tally)?);
     ensure!(tally.errors.is_empty(), "{}", tally.errors.join("; "));
+
     Ok(())
 }

@@ -76,6 +76,7 @@ fn main() -> Result<()> {
                 serde_json::to_string(&results).context("failed to serialize the results")?
             );
             ensure!(results.errors.is_empty(), "{}", results.errors.join("; "));
+
             Ok(())
         }
         Command::Speed { to, seconds } => {

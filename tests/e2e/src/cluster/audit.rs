@@ -108,6 +108,7 @@ impl Cluster {
                 );
             }
         }
+
         Ok(output)
     }
 
@@ -197,6 +198,7 @@ impl Cluster {
             "expected one instance of {task} with processes, found {:?}",
             all.keys()
         );
+
         let pid =
             all.values().flatten().next().with_context(|| format!("{task} has no process"))?;
         Self::cgroup_paths_of(*pid, controller, names)
@@ -226,6 +228,7 @@ impl Cluster {
         let is_task_shim = |process: &Process| {
             shim_of(process, &dir).is_some_and(|name| is_instance_of(&name, task))
         };
+
         Ok(process::all()
             .iter()
             .filter(|process| is_task_shim(process))
@@ -253,6 +256,7 @@ impl Cluster {
                 }
             }
         }
+
         Ok(found)
     }
 
@@ -263,6 +267,7 @@ impl Cluster {
         let agent = self.pid(node)?;
         // Kill the agent first, or it would report its children's exits.
         process::kill_and_wait(agent)?;
+
         let all = process::all();
         let shims =
             all.iter().filter(|process| shim_of(process, &home.data_dir).is_some()).map(|p| p.pid);
@@ -294,10 +299,12 @@ impl Cluster {
                 );
                 continue;
             }
+
             ensure!(task.phase == "running", "{} is {}: {}", task.name, task.phase, task.message);
             ensure!(task.migration.is_empty(), "{} is part of {}", task.name, task.migration);
             expected.entry(task.node).or_default().insert(format!("{}@{}", task.name, task.epoch));
         }
+
         Ok(expected)
     }
 
@@ -310,6 +317,7 @@ impl Cluster {
             self.node_names().into_iter().map(|node| Ok(self.data_dir(&node)?.join("checkpoints")));
         let dirs: Vec<PathBuf> = dirs.collect::<Result<_>>()?;
         let mut wanted = known.clone();
+
         for name in &known {
             // A deleted base checkpoint isn't listed, but its file must remain.
             let mut next = base_of(&dirs, name)?;
@@ -317,6 +325,7 @@ impl Cluster {
                 next = base_of(&dirs, &base)?;
             }
         }
+
         for dir in dirs {
             for file in files_in(&dir) {
                 let name = file.strip_suffix(".dray").or_else(|| file.strip_suffix(".sha256"));
@@ -328,6 +337,7 @@ impl Cluster {
                 );
             }
         }
+
         Ok(())
     }
 
@@ -347,6 +357,7 @@ impl Cluster {
         same("containers with processes", instances(&home, processes).into_keys().collect())?;
         same("shims", shims(&home.data_dir, processes)?)?;
         same("directories", subdirs_in(&home.data_dir.join("containers")))?;
+
         let volumes = subdirs_in(&home.data_dir.join("volumes"));
         let copies = |volume: Volume| {
             let copy = volume
@@ -360,6 +371,7 @@ impl Cluster {
         let known = all_volumes.iter().cloned().flat_map(copies).filter(|(on, _)| on == node);
         let known: BTreeSet<String> = known.map(|(_, directory)| directory).collect();
         ensure!(volumes.is_subset(&known), "volumes: found {volumes:?}, expected {known:?}");
+
         for hierarchy in cgroup_dirs(agent, &home) {
             let mut found = subdirs_in(&hierarchy);
             // Only containers with I/O limits join this v1 hierarchy, so check it for leftovers
@@ -369,6 +381,7 @@ impl Cluster {
             }
             same(&hierarchy.display().to_string(), found)?;
         }
+
         let mounted = mounted_instances(agent)?;
         ensure!(mounted.is_subset(wanted), "mounts: found {mounted:?}, expected {wanted:?}");
         let now = links(self, node)?.len();
@@ -377,6 +390,7 @@ impl Cluster {
             now == before + wanted.len(),
             "found {now} links, expected {before} plus one per task"
         );
+
         self.audit_privacy(node)
     }
 }
@@ -423,12 +437,14 @@ fn cgroup_dirs(agent: i32, home: &NodePaths) -> Vec<PathBuf> {
         .flatten()
         .map(|entry| entry.path());
     let tops: Vec<PathBuf> = mounts.chain([PathBuf::from("/sys/fs/cgroup")]).collect();
+
     let mut dirs = BTreeSet::new();
     for top in &tops {
         for path in own.lines().filter_map(|line| line.splitn(3, ':').nth(2)) {
             dirs.insert(top.join(path.trim_start_matches('/')).join(&home.cgroup));
         }
     }
+
     dirs.into_iter().filter(|dir| dir.is_dir()).collect()
 }
 
@@ -464,6 +480,7 @@ fn base_of(dirs: &[PathBuf], name: &str) -> Result<Option<String>> {
     let file = dirs.iter().find_map(|dir| File::open(dir.join(format!("{name}.dray"))).ok());
     let mut file =
         file.with_context(|| format!("file of checkpoint {name} not found on any node"))?;
+
     // Layout: "DRAYCKPT", version, section kind, section length, section checksum.
     let mut length = [0; 4];
     let mut header = Vec::new();
@@ -471,6 +488,7 @@ fn base_of(dirs: &[PathBuf], name: &str) -> Result<Option<String>> {
     file.read_exact(&mut length)?;
     file.seek(SeekFrom::Current(4))?;
     file.take(u32::from_le_bytes(length).into()).read_to_end(&mut header)?;
+
     let header: Header = serde_json::from_slice(&header)
         .with_context(|| format!("failed to parse the header of checkpoint {name}"))?;
     Ok(header.subject.base)

@@ -46,11 +46,13 @@ impl FullDisk {
             .args(smaller)
             .output()
             .context("failed to run nsenter")?;
+
         ensure!(
             output.status.success(),
             "{smaller:?}: {}",
             String::from_utf8_lossy(&output.stderr)
         );
+
         // Reach the filesystem through the shim, which outlives the agent.
         let shim = cluster
             .shims_of(node, task)?
@@ -70,6 +72,7 @@ impl FullDisk {
             "refusing to fill {}: {free} bytes are free, so it is not a test filesystem",
             dir.display()
         );
+
         // Mode 0600, because the audit rejects world-readable files.
         let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&full.0);
         let file = file.context("failed to create the file that fills the disk")?;
@@ -81,6 +84,7 @@ impl FullDisk {
                 taken += piece;
             }
         }
+
         ensure!(taken > 0, "failed to allocate any space in {}", dir.display());
         Ok(full)
     }

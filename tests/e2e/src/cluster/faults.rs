@@ -154,6 +154,7 @@ impl Failpoint {
         };
         let failpoint = Failpoint { file };
         failpoint.clear_marker();
+
         // Write and rename, so that the agent never reads an empty file.
         let file = &failpoint.file;
         let draft = file.with_extension("draft");
@@ -162,6 +163,7 @@ impl Failpoint {
         std::fs::rename(&draft, file).with_context(|| {
             format!("failed to rename the failpoint file to {}", file.display())
         })?;
+
         Ok(failpoint)
     }
 
@@ -224,11 +226,13 @@ impl Partition {
             .args([&self.net, "nft", rules])
             .output()
             .context("failed to run nft")?;
+
         ensure!(
             output.status.success(),
             "nft {rules}: {}",
             String::from_utf8_lossy(&output.stderr)
         );
+
         Ok(())
     }
 }

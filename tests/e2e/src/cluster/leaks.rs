@@ -43,6 +43,7 @@ impl ClusterMarkers {
         for daemon in cluster.daemon_names() {
             namespaces.extend(process::namespaces(cluster.pid(&daemon)?).difference(&host));
         }
+
         Ok(ClusterMarkers {
             dir: cluster.dir().to_owned(),
             cgroup: cluster.layout().cgroup(),
@@ -105,20 +106,24 @@ impl HostSnapshot {
         let mut resources = BTreeSet::new();
         resources.extend(ip_entries("link", &["-oneline", "link"]));
         resources.extend(ip_entries("address", &["-oneline", "address"]));
+
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(4));
         // Ignore /run/netns itself, which `ip netns` mounts permanently on first use.
         resources.extend(mounts.filter(|at| *at != NETNS_DIR).map(|at| format!("mount {at}")));
         resources.extend(attached_files().map(|file| format!("loop device of {file}")));
+
         let named = std::fs::read_dir(NETNS_DIR).into_iter().flatten().flatten();
         resources.extend(
             named.map(|entry| format!("namespace {}", entry.file_name().to_string_lossy())),
         );
+
         let marks = std::fs::read_dir("/run/dray-local").into_iter().flatten().flatten();
         resources.extend(
             marks.map(|entry| format!("mark dray-local-{}", entry.file_name().to_string_lossy())),
         );
         add_cgroups(Path::new("/sys/fs/cgroup"), &mut resources);
+
         HostSnapshot { resources }
     }
 
@@ -133,9 +138,11 @@ impl HostSnapshot {
                 .filter(|fact| marks.may_own(fact))
                 .collect();
             ensure!(new.is_empty(), "leaked resources: {new:?}");
+
             let left = process::all().into_iter().filter(|process| marks.match_process(process));
             let left: Vec<String> = left.map(|process| process.to_string()).collect();
             ensure!(left.is_empty(), "leaked processes: {left:?}");
+
             Ok(())
         })
     }
@@ -156,6 +163,7 @@ fn ip_entries(what: &str, arguments: &[&str]) -> Vec<String> {
     let text = output
         .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
         .unwrap_or_default();
+
     // `2: eth0    inet 10.0.0.1/24 brd ...`, `2: eth0: <BROADCAST> ...`
     let facts =
         text.lines().map(|line| line.split_whitespace().skip(1).take(3).collect::<Vec<_>>());

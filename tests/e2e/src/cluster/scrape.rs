@@ -16,6 +16,7 @@ impl Cluster {
             .arg(self.dir().join("admin/ca.pem"));
         curl.arg("--connect-to").arg(format!("::{}", self.member(daemon)?.listen()));
         curl.args((!token.is_empty()).then_some(["--oauth2-bearer", token]).into_iter().flatten());
+
         let output = curl.arg(format!("https://{name}/metrics")).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         Ok(String::from_utf8(output.stdout)?)

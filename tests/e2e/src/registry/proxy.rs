@@ -55,6 +55,7 @@ impl RegistryProxy {
             faults: Mutex::default(),
             offsets: Mutex::default(),
         });
+
         in_netns(&registry.netns, || {
             let listener = TcpListener::bind(address)?;
             let front =
@@ -96,6 +97,7 @@ impl Shared {
         if head.first().context("empty HTTP request")?.contains("/token?") {
             return respond(client, "200 OK", r#"{"token":"granted"}"#);
         }
+
         if !head.iter().any(|line| line.ends_with("Bearer granted")) {
             let realm = format!("http://{}/token", client.local_addr()?);
             return respond(
@@ -104,6 +106,7 @@ impl Shared {
                 "",
             );
         }
+
         let mut whole = self.forward(&head)?;
         let half = whole.len() / 2;
         match (whole.len() > LAYER_BYTES_MIN).then(|| self.next_fault(&head)).flatten() {
@@ -128,6 +131,7 @@ impl Shared {
                 whole = self.forward(&head)?;
             }
         }
+
         Ok(client.write_all(&whole)?)
     }
 

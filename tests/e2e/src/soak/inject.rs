@@ -183,12 +183,14 @@ impl<'a> FaultInjection<'a> {
             !busy || !again.status.success(),
             "a second concurrent migration of {task} was accepted"
         );
+
         let all = self.cluster.tasks()?;
         for other in all.iter().filter(|other| other.name != task && other.node != self.target) {
             // Ignore the exit status: any migration may be rejected.
             self.cluster
                 .ctl_output(&["migrate", "--no-wait", &other.name, "--to", self.target], b"")?;
         }
+
         Ok(true)
     }
 
@@ -205,6 +207,7 @@ impl<'a> FaultInjection<'a> {
                 Undo::Uncordon(node) => drop(self.cluster.ctl(&["uncordon", &node])?),
             }
         }
+
         Ok(())
     }
 }

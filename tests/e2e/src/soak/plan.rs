@@ -200,6 +200,7 @@ impl SoakStep {
         let at = FaultTrigger::At(points[below(points.len())]);
         let any_time = fault.points().is_empty() && below(4) == 0;
         let after = FaultTrigger::After(Duration::from_millis(below(900) as u64));
+
         let mut nodes = nodes.to_vec();
         let turn = below(nodes.len());
         nodes.rotate_left(turn);
@@ -254,10 +255,12 @@ mod tests {
         let tasks = ["a-0".to_owned(), "b-0".to_owned()];
         let nodes = ["node-1", "node-2", "node-3"].map(str::to_owned);
         assert_eq!(SoakStep::from_seed(7, &tasks, &nodes), SoakStep::from_seed(7, &tasks, &nodes));
+
         let steps: Vec<SoakStep> =
             (0..1000).map(|seed| SoakStep::from_seed(seed, &tasks, &nodes)).collect();
         let faults: BTreeSet<SoakFault> = steps.iter().map(|step| step.fault).collect();
         assert_eq!(faults.len(), SoakFault::ALL.len());
+
         for node in &nodes {
             assert!(steps.iter().all(|step| step.target(node) != *node));
             assert!(steps.iter().any(|step| step.target("node-9") == *node));

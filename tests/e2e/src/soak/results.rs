@@ -44,6 +44,7 @@ impl SoakResults {
             (SoakFault::Nothing, "-".to_owned())
         };
         let count = self.counts.entry((fault, moment)).or_default();
+
         if migration.phase == "cleaned" {
             count.completed += 1;
             self.pre_restored += u64::from(migration.engine == "prerestore");
@@ -88,15 +89,18 @@ impl SoakResults {
         let mut table = Table::new();
         table.load_style(UTF8_FULL_CONDENSED);
         table.set_header(["fault", "injected at (count)", "completed", "aborted"]);
+
         for fault in SoakFault::ALL {
             let Count { completed, aborted } = self.sum(Some(fault));
             if completed + aborted == 0 {
                 continue;
             }
+
             let of_fault = self.counts.iter().filter(|((other, _), _)| *other == fault);
             let moments: Vec<String> = of_fault
                 .map(|((_, at), count)| format!("{at} {}", count.completed + count.aborted))
                 .collect();
+
             table.add_row([
                 format!("{fault:?}"),
                 moments.join(", "),
@@ -104,11 +108,13 @@ impl SoakResults {
                 aborted.to_string(),
             ]);
         }
+
         if let Some(column) = table.column_mut(1) {
             column.set_constraint(comfy_table::ColumnConstraint::UpperBoundary(
                 comfy_table::Width::Fixed(70),
             ));
         }
+
         table.to_string()
     }
 
@@ -119,6 +125,7 @@ impl SoakResults {
             json!({ "fault": format!("{fault:?}"), "moment": moment, "moved": count.completed, "stayed": count.aborted })
         });
         let failures = self.failures.iter().map(|f| json!({ "seed": f.seed, "what": f.message }));
+
         json!({
             "moves": self.total(),
             "counts": counts.collect::<Vec<_>>(),

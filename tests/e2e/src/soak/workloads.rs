@@ -51,17 +51,21 @@ impl SoakWorkloads {
         for image in ["redis", "busybox"] {
             cluster.import(image)?;
         }
+
         cluster.import_load()?;
         cluster.apply(&manifest::redis(1, "20s"))?;
         cluster.apply(&manifest::load("load", 1, &LOAD, 256, POLICY))?;
+
         let shell = manifest::shell("shell", 1, SHELL);
         let volume =
             "        volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
         cluster.apply(&shell.replace("        resources:", volume))?;
+
         let watcher = &cluster.node_names()[0];
         for task in ["redis-0", "load-0", "shell-0"] {
             cluster.wait_running(task)?;
         }
+
         let programs = SoakWorkloads {
             redis: cluster.start_counter_every(REQUEST_INTERVAL, "redis-0", watcher)?,
             load: cluster.load_client("load-0", watcher)?,
@@ -97,6 +101,7 @@ impl SoakWorkloads {
         self.load_counter.wait_for_progress(PROGRESS_TIMEOUT).context("load-0")?;
         self.load.check().context("load-0")?;
         self.shell_count = wait_for_shell_count(cluster, self.shell_count).context("shell-0")?;
+
         for name in self.names() {
             let task = cluster.wait_running(&name)?;
             ensure!(task.restarts == 0, "{name} was restarted");
@@ -106,13 +111,16 @@ impl SoakWorkloads {
             let new = new.with_context(|| {
                 format!("log of {name} lost content: was {printed:?}, now {log:?}")
             })?;
+
             // Log lines may be dropped while the disk is full.
             if name == "shell-0" && fault != SoakFault::FullDisk {
                 let before = printed.lines().last();
                 check_consecutive(before.into_iter().chain(new.lines())).context(name)?;
             }
+
             *printed = log;
         }
+
         Ok(())
     }
 
@@ -153,5 +161,6 @@ fn check_consecutive<'l>(lines: impl Iterator<Item = &'l str>) -> Result<Option<
         );
         last = Some(number);
     }
+
     Ok(last)
 }

@@ -22,6 +22,7 @@ fn standard_clients_and_examples_work() -> Result<()> {
         grpc_clients_read_objects_and_errors(&shell)?;
         only_probes_need_no_certificate(&shell)?;
         bad_input_is_refused(&shell)?;
+
         let kinds = "import dray; c = dray.connect(); print(list(c.list('BackupSchedule')), \
                      c.get('namespace', 'default'))";
         shell.expect(&format!("python -c \"{kinds}\""), &["[] metadata"])?;
@@ -35,6 +36,7 @@ fn standard_clients_and_examples_work() -> Result<()> {
                 example.join().map_err(|_| anyhow!("an example has panicked"))?
             })
         })?;
+
         operators_script(cluster, &shell)
     })
 }
@@ -49,6 +51,7 @@ fn users_guide_works_and_revocation_ends_streams() -> Result<()> {
         let blocks: Vec<_> =
             page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
         let (revocation, setup) = blocks.split_last().context("the page has no commands")?;
+
         let script = format!(
             r#"cd $DRAY_LOCAL_DIR; export DRAY_CONFIG=$PWD/config.yaml no_proxy='*'; cp admin/ca.pem .
             {setup}
@@ -68,6 +71,7 @@ END
             setup = setup.concat().replace("192.0.2.1:7000", "$DRAY_SERVER"),
             manifest = dray_e2e::manifest::shell("ticker", 1, dray_e2e::manifest::COUNTER_SCRIPT),
         );
+
         let wanted = [
             "operator:shop",
             "yes\n",
@@ -81,6 +85,7 @@ END
             "exec=1",
         ];
         Shell::of(cluster)?.expect(&script, &wanted)?;
+
         cluster.wait_running("ticker-0.shop").map(drop)
     })
 }
@@ -122,6 +127,7 @@ fn grpc_clients_read_objects_and_errors(shell: &Shell) -> Result<()> {
         &format!("{grpcurl} -authority scheduler-1 $DRAY_SERVER dray.v1.NodeService/ListNodes"),
         &["node-2"],
     )?;
+
     let missing =
         format!("! {grpcurl} -d '{{\"name\": \"nope\"}}' $DRAY_SERVER dray.v1.NodeService/GetNode");
     shell.expect(&missing, &["Code: NotFound", "google.rpc.ErrorInfo"])?;
@@ -143,6 +149,7 @@ fn only_probes_need_no_certificate(shell: &Shell) -> Result<()> {
             format!("{CURL} --write-out ' status=%{{http_code}}' https://$DRAY_SERVER/{path}");
         shell.expect(&script, &[&format!("status={status}")])?;
     }
+
     let schema =
         format!("{CURL} {IDENTITY} --connect-to ::$DRAY_SERVER https://scheduler-1/openapi.json");
     shell.run(&format!("{schema} | cmp - proto/generated/openapi.json")).map(drop)
@@ -154,6 +161,7 @@ fn bad_input_is_refused(shell: &Shell) -> Result<()> {
     let unknown_field =
         dray_e2e::manifest::shell("bad", 1, "true").replace("replicas:", "replica:");
     let json = "-X PUT -H 'Content-Type: application/json' --data-binary @$body";
+
     // Over HTTP/2, curl reports an error if the response ends before the upload does.
     let oversized = "--http1.1 -H 'Expect: 100-continue' --data-binary @$body";
     for (path, options, body, status, wanted) in [
@@ -194,6 +202,7 @@ fn bad_input_is_refused(shell: &Shell) -> Result<()> {
             "{path}: expected {status} with {wanted:?}: {printed}"
         );
     }
+
     shell.expect(&format!("{CURL} {IDENTITY} https://$DRAY_SERVER/v1/workloads"), &["\"items\":[]"])
 }
 
@@ -281,6 +290,7 @@ impl Shell {
             .context("failed to run nsenter")?;
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(output.status.success(), "`{script}` failed:\n{printed}");
+
         Ok(printed)
     }
 

@@ -55,6 +55,7 @@ fn run_in_new_workload(cluster: &Cluster, name: &str, script: &str) -> Result<()
     let manifest = shell(name, 1, "trap 'exit 0' TERM; while sleep 0.1; do :; done")
         .replace("image:", volumes);
     cluster.apply(&manifest.replace("metadata: {", "metadata: { namespace: shop,"))?;
+
     let task = format!("{name}-0.shop");
     wait::until_ok(script, WAIT_TIMEOUT, || {
         cluster.ctl(&["exec", &task, "--", "sh", "-c", script]).map(drop)
@@ -71,6 +72,7 @@ fn schedule_survives_its_leader_and_is_restored() -> Result<()> {
             "db",
             "head -c 1000000 /dev/urandom >/data/blob && sha256sum /data/blob >/data/sum",
         )?;
+
         cluster.apply(&secret("shop", "hunter2"))?;
         cluster.apply(&schedule("shop", &cluster.dir().join("elsewhere"), "interval: 1s"))?;
         wait_for_condition(cluster, "shop", "Failed", "backup_dirs")?;
@@ -84,6 +86,7 @@ fn schedule_survives_its_leader_and_is_restored() -> Result<()> {
         })?;
         cluster.apply(&schedule("shop", &repository, "interval: 1h, keepLast: 1"))?;
         wait_for_condition(cluster, "shop", "BackedUp", "")?;
+
         let kept = snapshots(&repository);
         ensure!(kept.len() == 1, "expired backups remain: {kept:?}");
 
@@ -92,6 +95,7 @@ fn schedule_survives_its_leader_and_is_restored() -> Result<()> {
         cluster.leader_after(&leader)?;
         cluster.apply(&secret("shop", "guessed"))?;
         wait_for_condition(cluster, "shop", "Failed", "wrong password")?;
+
         // A repository that has vanished isn't silently replaced, and a stale lock's SIGHUP kills
         // no scheduler.
         let unmounted = cluster.dir().join("unmounted");
@@ -104,6 +108,7 @@ fn schedule_survives_its_leader_and_is_restored() -> Result<()> {
         wait_for_condition(cluster, "shop", "BackedUp", "")?;
         ensure!(snapshots(&repository) == kept, "the new leader took a backup that wasn't due");
         cluster.ctl(&["local", "start", &leader])?;
+
         let events = cluster.ctl(&["-n", "shop", "get", "events", "-o", "json"])?;
         ensure!(
             ["BackupFailed", "BackupRecovered"].iter().all(|text| events.contains(text)),
@@ -124,6 +129,7 @@ fn schedule_survives_its_leader_and_is_restored() -> Result<()> {
             "copy-0/data",
         ])?;
         restore.env("RESTIC_REPOSITORY", &repository).env("RESTIC_PASSWORD", "hunter2");
+
         let restored = restore.env("XDG_CACHE_HOME", cluster.dir().join("cache")).output()?;
         ensure!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
         run_in_new_workload(cluster, "copy", "sha256sum -c /data/sum")

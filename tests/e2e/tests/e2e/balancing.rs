@@ -88,15 +88,18 @@ fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
         cluster.ctl(&["balancer", "--mode", "auto"])?;
         cluster.ctl(&["cordon", "node-2"])?;
         start(cluster, "limited", burner(&json!({ "limits": { "cpu": "60m" } })))?;
+
         // This task's CPU limit exceeds the node's, which cgroup v1 would reject.
         start(
             cluster,
             "greedy",
             burner(&json!({ "requests": { "cpu": "60m" }, "limits": { "cpu": "1" } })),
         )?;
+
         cluster.ctl(&["uncordon", "node-2"])?;
         trigger_load(cluster, "limited-0")?;
         wait_for_output(cluster, &["top", "tasks"], "(at limit)")?;
+
         // Followers get usage metrics from the leader.
         for number in 1..=3 {
             let socket = cluster.layout().socket(Member::scheduler(number));
@@ -110,6 +113,7 @@ fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
             on(&["why", "limited-0"], "node-1 has too little contention")?;
             on(&["get", "node", "node-1", "-o", "json"], "\"used\"")?;
         }
+
         trigger_load(cluster, "greedy-0")?;
         let started = Instant::now();
         let migration = migration_for(cluster, "CPU: node-1 is at")?;
@@ -117,6 +121,7 @@ fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
         wait_for_output(cluster, &["why", &migration.task], "CPU: node-1 is at")?;
         wait_for_output(cluster, &["describe", "task", &migration.task], "CPU PRESSURE")?;
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
+
         Ok(())
     })
 }
@@ -128,11 +133,13 @@ fn database_and_grower(cluster: &Cluster, mib_per_second: &str) -> Result<()> {
     cluster.import("python")?;
     cluster.ctl(&["cordon", "node-2"])?;
     start(cluster, "db", python(["280", "0", "1"], json!({ "limits": { "memory": "320Mi" } })))?;
+
     start(
         cluster,
         "grow",
         python(["40", "220", mib_per_second], json!({ "requests": { "memory": "16Mi" } })),
     )?;
+
     wait_for_output(cluster, &["logs", "db-0"], "started")
 }
 
@@ -141,6 +148,7 @@ fn memory_pressure_migrates_task_before_oom_kill() -> Result<()> {
     with_limits("memory", TWO_NODES, ("2", "512Mi"), |cluster| {
         database_and_grower(cluster, "5")?;
         cluster.ctl(&["uncordon", "node-2"])?;
+
         // Unpack the image on the target in advance, so that the migration doesn't wait for it.
         start(cluster, "warm", json!({ "image": "python:3.11", "command": ["sleep", "9999"] }))?;
         cluster.ctl(&["balancer", "--mode", "auto"])?;
@@ -148,6 +156,7 @@ fn memory_pressure_migrates_task_before_oom_kill() -> Result<()> {
         migration_for(cluster, "memory: node-1")?;
         wait_for_output(cluster, &["logs", "grow-0"], "grown")?;
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
+
         Ok(())
     })
 }
@@ -160,6 +169,7 @@ fn node_oom_kills_task_above_its_request() -> Result<()> {
         ensure!(score.trim() == "969", "unexpected OOM score {score} for an exec process");
         trigger_load(cluster, "grow-0")?;
         wait_for_output(cluster, &["describe", "task", "grow-0"], "(node out of memory)")?;
+
         let db = cluster.task("db-0")?;
         ensure!(db.restarts == 0 && db.last_exit.is_none(), "{db:?}");
         Ok(())
@@ -175,6 +185,7 @@ fn neighbors_yield_cpu_only_during_freeze() -> Result<()> {
         for name in ["frozen", "neighbor"].iter() {
             start(cluster, name, container.clone())?;
         }
+
         cluster.ctl(&["uncordon", "node-2"])?;
         let class =
             |task| cluster.cgroup_files(task, "cpu", &["cpu.idle", "cpu.shares", "cpu.weight"]);
@@ -185,11 +196,13 @@ fn neighbors_yield_cpu_only_during_freeze() -> Result<()> {
             weight(&class("unreserved-0")?)? < weight(&normal)?,
             "a task without a CPU request must have a lower weight than one with a request"
         );
+
         for kills_agent in [true, false] {
             let pause =
                 cluster.failpoint("node-1", FaultPoint::SourceFrozen, FaultAction::Pause)?;
             let name = cluster.migrate("frozen-0", "node-2")?;
             pause.wait_reached()?;
+
             let during = (class("neighbor-0")?, class("frozen-0")?);
             ensure!(
                 during.0[0].trim() == "1" && weight(&during.1)? > weight(&normal)?,
@@ -198,6 +211,7 @@ fn neighbors_yield_cpu_only_during_freeze() -> Result<()> {
             if kills_agent {
                 cluster.kill("node-1")?;
             }
+
             drop(pause);
             cluster.up()?;
             cluster.wait_for_migration(&name)?;
@@ -207,6 +221,7 @@ fn neighbors_yield_cpu_only_during_freeze() -> Result<()> {
                 Ok(())
             })?;
         }
+
         Ok(())
     })
 }
@@ -273,14 +288,17 @@ fn campaign_rules_capacity_autoscaling_and_leader_change() -> Result<()> {
 fn campaign_automatic_migrations() -> Result<()> {
     const REPLICAS: u32 = 48;
     const MIGRATIONS: u32 = 200;
+
     with_cluster("automatic", ClusterSize { schedulers: 1, nodes: 3 }, |cluster| {
         for image in ["redis", "python"].iter() {
             cluster.import(image)?;
         }
+
         cluster.apply(&redis(REPLICAS, "60s").replace("cpu: 50m", "cpu: 10m"))?;
         let volumes = json!([{ "name": "data", "mountPath": "/data", "size": "1Gi" }]);
         let command = ["python3", "-u", "-c", include_str!("sqlite_writers.py")];
         let sqlite = json!({ "image": "python:3.11", "command": command, "volumes": volumes, "resources": { "limits": { "cpu": "200m" } } });
+
         apply(
             cluster,
             "sqlite",
@@ -288,16 +306,19 @@ fn campaign_automatic_migrations() -> Result<()> {
             json!({ "replicas": 2, "migration": { "downtimeBudget": "2s", "allowFileRenumbering": true } }),
             json!({}),
         )?;
+
         let names: Vec<String> = (0..REPLICAS).map(|slot| format!("redis-{slot}")).collect();
         for name in &names {
             cluster.wait_running(name)?;
             wait_for_output(cluster, &["exec", name, "--", "redis-cli", "set", "own", name], "OK")?;
         }
+
         let clients: Vec<_> = names
             .iter()
             .step_by(12)
             .map(|name| cluster.start_counter(name, "node-1"))
             .collect::<Result<_>>()?;
+
         cluster.ctl(&["balancer", "--mode", "auto"])?;
         for node in cluster.node_names().iter().cycle().take(16) {
             cluster.ctl(&["taint", "node", node, "away"])?;
@@ -307,6 +328,7 @@ fn campaign_automatic_migrations() -> Result<()> {
                 break;
             }
         }
+
         cluster.ctl(&["balancer", "--mode", "off"])?;
         let migrations = wait_for_idle_balancer(cluster)?;
         let aborted: Vec<_> = cluster
@@ -317,12 +339,14 @@ fn campaign_automatic_migrations() -> Result<()> {
             .collect();
         println!("{migrations} automatic migrations; aborted: {aborted:?}");
         ensure!(migrations >= MIGRATIONS, "only {migrations} migrations");
+
         for name in &names {
             ensure!(
                 cluster.ctl(&["exec", name, "--", "redis-cli", "get", "own"])?.trim() == name,
                 "{name} has lost its key"
             );
         }
+
         for task in ["sqlite-0", "sqlite-1"] {
             let log = cluster.ctl(&["logs", task])?;
             ensure!(
@@ -330,9 +354,11 @@ fn campaign_automatic_migrations() -> Result<()> {
                 "{task}: {log}"
             );
         }
+
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
         let errors: Vec<_> = clients.into_iter().flat_map(|client| client.stop().errors).collect();
         ensure!(errors.is_empty(), "{errors:?}");
+
         Ok(())
     })
 }
@@ -348,6 +374,7 @@ fn wait_for_idle_balancer(cluster: &Cluster) -> Result<u32> {
             .context("invalid migration number")?;
         anyhow::Ok(all.iter().all(Migration::is_finished).then_some(last))
     };
+
     wait::until("the balancer to become idle", 3 * WAIT_TIMEOUT, || {
         let before = finished_count()?;
         sleep(Duration::from_secs(5));

@@ -31,11 +31,13 @@ fn local_connections_and_locks_survive_migration_and_crashes() -> Result<()> {
             "in_volume",
         ];
         let task = &start(cluster, "hard", &cases)?;
+
         for step in ["nothing", "connect", "speak"] {
             touch(cluster, task, step)?;
             cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
             wait_for_self_checks(cluster, task)?;
         }
+
         cluster.ctl(&["migrate", task, "--wait", "--engine=auto"])?;
         wait_for_self_checks(cluster, task)?;
         for point in [FaultPoint::SourceFrozen, FaultPoint::TargetRestoring] {
@@ -51,6 +53,7 @@ fn local_connections_and_locks_survive_migration_and_crashes() -> Result<()> {
             wait_for_self_checks(cluster, task)
                 .with_context(|| format!("after a crash at {point:?}"))?;
         }
+
         Ok(())
     })
 }
@@ -74,6 +77,7 @@ fn verification_accepts_common_applications() -> Result<()> {
             cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
             wait_for_self_checks(cluster, task)?;
         }
+
         Ok(())
     })
 }
@@ -92,6 +96,7 @@ fn cluster_cpu_baseline_applies_unless_the_workload_has_its_own() -> Result<()> 
             let manifest = json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec});
             cluster.apply(&manifest.to_string())
         };
+
         for (name, baseline, systemd) in
             [("default", None, false), ("own", Some("native"), false), ("system", None, true)]
         {
@@ -101,6 +106,7 @@ fn cluster_cpu_baseline_applies_unless_the_workload_has_its_own() -> Result<()> 
             let env = wait::until("the task", WAIT_TIMEOUT, || read().map(Some))?;
             ensure!(env.contains("-AVX2") == (name == "default"), "{name}: {env}");
         }
+
         let refusal = format!("{:?}", apply("both", Some("x86-64-v3"), true));
         ensure!(refusal.contains("can't be set with a `cpuBaseline`"), "{refusal}");
         Ok(())
@@ -131,14 +137,17 @@ fn delegated_cgroups_migrate_unless_frozen() -> Result<()> {
             cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
             wait_for_self_checks(cluster, task)?;
         }
+
         ensure!(
             cluster.ctl(&["exec", task, "--", "cat", "/proc/self/cgroup"])?.contains("0::/init"),
             "exec's cgroup"
         );
         touch(cluster, task, "freeze")?;
+
         let ended = cluster
             .wait_for_migration(&cluster.migrate(task, &source_and_target(cluster, task)?.1)?)?;
         ensure!(ended.failure.contains("has set /sys/fs/cgroup/idle/cgroup.freeze"), "{ended:?}");
+
         // The audit finds a cgroup that couldn't be removed.
         touch(cluster, task, "hide")?;
         cluster.ctl(&["delete", "workload", "cgroups"])?;
@@ -172,17 +181,20 @@ fn large_shared_memory_is_precopied_and_counts_against_the_limit() -> Result<()>
             let name = cluster.migrate_with(task, &source_and_target(cluster, task)?.1, &flags)?;
             let ended = cluster.wait_for_migration(&name)?;
             ensure!(ended.phase == "cleaned", "{flags:?}: {ended:?}");
+
             // CRIU's images have at most the memfd that keeps shrinking.
             ensure!(
                 ended.sent.checkpoint < 8 << 20 || flags[1] == "stopcopy",
                 "{flags:?}: {ended:?}"
             );
             wait_for_self_checks(cluster, task).with_context(|| format!("after {flags:?}"))?;
+
             let stat = cluster.cgroup_files(task, "memory", &["memory.stat"])?.concat();
             let charged =
                 stat.lines().find_map(|line| line.strip_prefix("shmem ")?.parse::<u64>().ok());
             ensure!(charged >= Some(40 << 20), "{flags:?}: {stat}");
         }
+
         Ok(())
     })
 }
@@ -191,6 +203,7 @@ fn large_shared_memory_is_precopied_and_counts_against_the_limit() -> Result<()>
 #[ignore = "changes the machine's number of huge pages; part of `make campaigns`"]
 fn campaign_huge_pages_are_precopied() -> Result<()> {
     const POOL: &str = "/proc/sys/vm/nr_hugepages";
+
     let before = std::fs::read_to_string(POOL)?;
     std::fs::write(POOL, (before.trim().parse::<u32>()? + 80).to_string())?;
     let result = with_criu("huge", TWO_NODES, |cluster| {
@@ -211,9 +224,11 @@ fn campaign_huge_pages_are_precopied() -> Result<()> {
             );
             wait_for_self_checks(cluster, task).with_context(|| format!("after {flags:?}"))?;
         }
+
         Ok(())
     });
     std::fs::write(POOL, before)?;
+
     result
 }
 
@@ -224,6 +239,7 @@ fn drain_knows_blockers_and_waits_for_transient_ones() -> Result<()> {
         let task = &start(cluster, "known", &["queue_until_closed", "no_files"])?;
         let (source, target) = source_and_target(cluster, task)?;
         wait_for_row(cluster, &["no", "POSIX", "/queue"])?;
+
         let mut exec = spawn_exec(cluster, task)?;
         let drain = ["drain", &source, "--timeout", "100s"];
         let refused = cluster.ctl_refused(&drain, b"")?;
@@ -233,6 +249,7 @@ fn drain_knows_blockers_and_waits_for_transient_ones() -> Result<()> {
             "the drain tried to migrate a task with a known blocker"
         );
         touch(cluster, task, "close")?;
+
         let ended =
             wait::until("the exec command to be ended", 2 * WAIT_TIMEOUT, || Ok(exec.try_wait()?))?;
         let said = String::from_utf8(exec.wait_with_output()?.stderr)?;
@@ -242,11 +259,13 @@ fn drain_knows_blockers_and_waits_for_transient_ones() -> Result<()> {
             cluster.task(task)?.node == source,
             "the task was frozen despite a process without descriptors"
         );
+
         // Like sshd's process for a login, it goes away by itself.
         let is_limited = |pid: &i32| {
             std::fs::read_to_string(format!("/proc/{pid}/status"))
                 .is_ok_and(|text| text.contains(&format!("\t{pid}\t2\n")))
         };
+
         let pid = cluster
             .processes_of(task)?
             .into_values()
@@ -261,6 +280,7 @@ fn drain_knows_blockers_and_waits_for_transient_ones() -> Result<()> {
             cluster.events()?.iter().any(|event| event.reason == "MigrationWaiting"),
             "no event"
         );
+
         wait_for_row(cluster, &["yes"])
     })
 }
@@ -282,6 +302,7 @@ fn job_left_behind_by_a_terminal_migrates() -> Result<()> {
             cluster.processes_of(task)?.into_values().flatten().count() == 2,
             "the job is gone"
         );
+
         Ok(())
     })
 }
@@ -301,6 +322,7 @@ fn long_freeze_is_refused_or_aborted() -> Result<()> {
             "{refused:?}"
         );
         touch(cluster, task, "reap")?;
+
         // CRIU is stopped at its start, and the task runs again although the restore never ends.
         for point in [FaultPoint::SourceDumping, FaultPoint::TargetRestoring] {
             let node = if point.is_on_source() { &source } else { &target };
@@ -315,11 +337,14 @@ fn long_freeze_is_refused_or_aborted() -> Result<()> {
                 aborted.failure.contains("exceeded the maxDowntime of 2s"),
                 "{point:?}: {aborted:?}"
             );
+
             if point.is_on_source() {
                 drop(failpoint);
             }
+
             wait_for_self_checks(cluster, task)?;
         }
+
         cluster.migrate_and_wait(task, &target).map(drop)
     })
 }
@@ -374,11 +399,13 @@ fn blockers_are_reported_before_freeze() -> Result<()> {
             "jail",
             &[("deleted_root", "has changed its root directory to /tmp/jail (deleted)")],
         )?;
+
         check_dry_run_reports(
             cluster,
             "headless",
             &[("exited_main_thread", "its main thread exited")],
         )?;
+
         let task = &start(cluster, "late", &["late_pipe"])?;
         let mut exec =
             check_late_blocker(cluster, task, "from outside the container (exec)", || {
@@ -411,6 +438,7 @@ fn state_that_criu_mishandles_aborts_migration() -> Result<()> {
             ensure!(ended.failure.contains(expected), "{case}: {ended:?}");
             wait_for_self_checks(cluster, task)?;
         }
+
         Ok(())
     })
 }
@@ -457,10 +485,12 @@ fn check_late_blocker<T>(
     let thawing = cluster.failpoint(&source, FaultPoint::SourceThawing, FaultAction::Pause)?;
     let migration = cluster.migrate(task, &target)?;
     copied.wait_reached()?;
+
     let made = create_blocker()?;
     drop(copied);
     let failure = cluster.wait_for_migration(&migration)?.failure;
     ensure!(failure.contains(expected) && !thawing.is_reached(), "{failure}");
+
     wait_for_self_checks(cluster, task).map(|()| made)
 }
 
@@ -479,6 +509,7 @@ fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
         "systemd": cases.contains(&"cgroups"),
         "volumes": [{"name": "data", "mountPath": "/data", "size": "16Mi"}],
     });
+
     let spec = json!({
         "migration": {"downtimeBudget": "5s", "allowFileRenumbering": true},
         "template": {"terminationGracePeriod": "0s", "restart": {"mode": "never"}, "containers": [container]},

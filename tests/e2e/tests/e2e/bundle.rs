@@ -27,6 +27,7 @@ fn bundle_of_degraded_cluster_is_complete_and_redacted() -> Result<()> {
         start_workloads(cluster)?;
         let dead = cluster.leader()?;
         cluster.kill(&dead)?;
+
         let dir = tempfile::tempdir()?;
         let archive = dir.path().join("case.tar.gz");
         let path = archive.to_string_lossy().into_owned();
@@ -36,12 +37,15 @@ fn bundle_of_degraded_cluster_is_complete_and_redacted() -> Result<()> {
             std::fs::metadata(&archive)?.permissions().mode() & 0o777 == 0o600,
             "the bundle's mode must be 0600"
         );
+
         let files = unpack(&archive, dir.path())?;
         check_redacted(&files)?;
         check_complete(&files, &dead)?;
+
         let refused = cluster.ctl_refused(&["debug", "bundle", "-o", &path], b"")?;
         ensure!(refused.contains("already exists"), "{refused:?}");
         cluster.up()?;
+
         // The final cluster audit requires every task to be running.
         cluster.ctl(&["delete", "workload", "fails", "--wait", "--timeout", "30s"]).map(drop)
     })
@@ -55,6 +59,7 @@ fn start_workloads(cluster: &Cluster) -> Result<()> {
     cluster.apply(
         &shell("fails", 1, "echo here; exit 3").replace("backoff:", "mode: never, backoff:"),
     )?;
+
     let source = cluster.wait_running("tells-0")?.node;
     let target = cluster.node_names().into_iter().find(|node| *node != source).context("nodes")?;
     cluster.migrate_and_wait("tells-0", &target)?;
@@ -78,6 +83,7 @@ fn unpack(archive: &Path, to: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
         .status()
         .context("failed to run tar")?;
     ensure!(status.success(), "tar: {status}");
+
     let top = to.join("case");
     let mut files = BTreeMap::new();
     let mut dirs = vec![top.clone()];
@@ -92,6 +98,7 @@ fn unpack(archive: &Path, to: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
             }
         }
     }
+
     Ok(files)
 }
 
@@ -111,12 +118,14 @@ fn check_complete(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
         Ok(String::from_utf8_lossy(content).into_owned())
     };
     let json = |name: &str| -> Result<Value> { Ok(serde_json::from_str(&text(name)?)?) };
+
     for (list, count) in
         [("workloads", 2), ("tasks", 2), ("nodes", 3), ("migrations", 1), ("images", 1)]
     {
         let items = json(&format!("{list}.json"))?["items"].as_array().map_or(0, Vec::len);
         ensure!(items == count, "{items} {list}");
     }
+
     ensure!(
         json("events.json")?["items"].as_array().is_some_and(|events| !events.is_empty()),
         "no events"
@@ -126,28 +135,33 @@ fn check_complete(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
         "the environment variable's name is missing"
     );
     ensure!(json("version.json")?["server"].is_string(), "the server version is missing");
+
     let status = json("status.json")?;
     let schedulers = status["schedulers"].as_array().context("no schedulers")?;
     let gone = schedulers.iter().filter(|scheduler| scheduler["reachable"] == false);
     let gone: Vec<_> = gone.map(|scheduler| format!("scheduler-{}", scheduler["id"])).collect();
     ensure!(gone == [dead], "unexpected unreachable schedulers: {gone:?}");
+
     ensure!(
         text("describe/task-fails-0.txt")?.contains("code 3"),
         "{}",
         text("describe/task-fails-0.txt")?
     );
+
     let log = text("logs/tells-0.log")?;
     ensure!(
         log.contains("stdout token is <redacted>") && log.contains("stderr <redacted>"),
         "{log:?}"
     );
     ensure!(text("logs/fails-0.log")?.contains("here"), "{:?}", text("logs/fails-0.log")?);
+
     for daemon in ["scheduler-1", "scheduler-2", "scheduler-3", "node-1", "node-2", "node-3"] {
         ensure!(
             !text(&format!("daemons/{daemon}.log"))?.is_empty(),
             "the log of {daemon} is empty"
         );
     }
+
     ensure!(!files.contains_key("errors.txt"), "{}", text("errors.txt")?);
     Ok(())
 }

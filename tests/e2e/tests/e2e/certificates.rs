@@ -55,6 +55,7 @@ fn certificates_of_seconds_are_renewed() -> Result<()> {
                 ensure!(seen.insert(fs::read(certificate(cluster, "node-1")?)?), "it is unchanged");
                 Ok(())
             })?;
+
             // The certificate of node-2 expires while its agent is down.
             match seen.len() {
                 3 => cluster.kill("node-2")?,
@@ -63,6 +64,7 @@ fn certificates_of_seconds_are_renewed() -> Result<()> {
                 _ => migrate_away(cluster)?,
             }
         }
+
         ensure!(cluster.pid("node-1")? == agent, "the agent has restarted");
         stop_client(client)
     })
@@ -77,6 +79,7 @@ fn cluster_key_is_rotated_under_load() -> Result<()> {
             b"",
         )?;
         cluster.kill("node-3")?;
+
         for number in 2..=short_or_full(2, 5) {
             let mut rotate = cluster.command(&["cluster", "rotate-key", "--no-wait"])?;
             ensure!(
@@ -86,6 +89,7 @@ fn cluster_key_is_rotated_under_load() -> Result<()> {
                     .status
                     .success()
             );
+
             let key_number =
                 || cluster.ctl_output(&["cluster", "status", "-o", "jsonpath={.keyNumber}"], b"");
             while String::from_utf8(key_number()?.stdout)?.trim() != number.to_string() {
@@ -93,9 +97,11 @@ fn cluster_key_is_rotated_under_load() -> Result<()> {
                 std::thread::sleep(Duration::from_millis(short_or_full(2_000, 0)));
             }
         }
+
         cluster.up()?;
         cluster.migrate_and_wait("redis-0", "node-3")?;
         ensure!(cluster.ctl(&["secret", "show", "db/password"])?.trim() == "hunter2");
+
         stop_client(client)
     })
 }
@@ -113,6 +119,7 @@ fn revocation_ends_a_transfer_between_agents() -> Result<()> {
             "redis.call('set', 'big', string.rep('ab', 3e6))",
             "0",
         ])?;
+
         let slow = BandwidthLimit::all(cluster, "4mbit")?;
         cluster.migrate("redis-0", "node-2")?;
         wait::until_ok("pre-copy", WAIT_TIMEOUT, || {
@@ -120,6 +127,7 @@ fn revocation_ends_a_transfer_between_agents() -> Result<()> {
             ensure!(migration.phase == "preCopy", "{migration:?}");
             Ok(())
         })?;
+
         cluster.ctl(&["node", "revoke", "node-2"])?;
         wait::until_ok("both agents to notice", WAIT_TIMEOUT, || {
             ensure!(
@@ -132,12 +140,14 @@ fn revocation_ends_a_transfer_between_agents() -> Result<()> {
             );
             Ok(())
         })?;
+
         drop(slow);
         // `local up` certifies a new key.
         cluster.kill("node-2")?;
         fs::remove_file(certificate(cluster, "node-2")?)?;
         cluster.up()?;
         wait::until_ok("a migration to the new key", WAIT_TIMEOUT, || migrate_away(cluster))?;
+
         stop_client(client)
     })
 }

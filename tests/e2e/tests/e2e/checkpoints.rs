@@ -76,6 +76,7 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
         cluster.apply(&counter())?;
         let before = cluster.wait_running("counter-0")?;
         let at_least = wait_for_count_above(cluster, 20)?;
+
         cluster.ctl(&[
             "checkpoint",
             "create",
@@ -84,6 +85,7 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
             "early",
             "--leave-running",
         ])?;
+
         let at_most = read_counts(cluster)?.0;
         ready(cluster, "early")?;
         let listed = cluster.ctl(&["checkpoint", "list"])?;
@@ -91,15 +93,18 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
             listed.lines().any(|l| l.starts_with("early ") && l.contains(" Ready ")),
             "{listed}"
         );
+
         let described = cluster.ctl(&["checkpoint", "describe", "early"])?;
         for part in
             ["counter-0 (revision 1, epoch 1)", "left running", &before.node, "checkpoint/early"]
         {
             ensure!(described.contains(part), "{part:?} isn't in {described}");
         }
+
         let later = wait_for_count_above(cluster, at_most + 100)?;
         ensure!(cluster.task("counter-0")?.epoch == before.epoch, "the task was restarted");
         cluster.ctl(&["checkpoint", "restore", "early", "--wait"])?;
+
         let after = cluster.wait_running("counter-0")?;
         let (own, volume) = read_counts(cluster)?;
         ensure!(
@@ -116,11 +121,13 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
         );
         wait_for_count_above(cluster, own)?;
         cluster.audit()?;
+
         // A restored task can be migrated like any other.
         let target =
             cluster.node_names().into_iter().find(|node| *node != after.node).context("nodes")?;
         cluster.migrate_and_wait("counter-0", &target)?;
         cluster.ctl(&["checkpoint", "delete", "early"])?;
+
         Ok(())
     })
 }
@@ -134,12 +141,15 @@ fn connections_survive_checkpoint_but_not_restore() -> Result<()> {
         let watcher =
             cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
         redis_command(cluster, "redis-0", &watcher, "SET key before")?;
+
         let counting = cluster.start_counter("redis-0", &watcher)?;
         cluster.ctl(&["checkpoint", "create", "redis-0", "--name", "one", "--leave-running"])?;
         counting.wait_for_progress(WAIT_TIMEOUT)?;
+
         let tally = counting.stop();
         ensure!(tally.errors.is_empty(), "{:?}", tally.errors);
         redis_command(cluster, "redis-0", &watcher, "SET key after")?;
+
         let mut open = cluster.connect_tcp("redis-0", REDIS_PORT, &watcher)?;
         cluster.ctl(&["checkpoint", "restore", "one", "--wait"])?;
         cluster.wait_running("redis-0")?;
@@ -147,6 +157,7 @@ fn connections_survive_checkpoint_but_not_restore() -> Result<()> {
             redis_command(cluster, "redis-0", &watcher, "GET key")? == "before",
             "the key doesn't have its checkpointed value"
         );
+
         // The client sees that its connection is closed.
         let replied = open.write_all(b"PING\r\n").and_then(|()| {
             let mut line = String::new();
@@ -156,6 +167,7 @@ fn connections_survive_checkpoint_but_not_restore() -> Result<()> {
             !matches!(replied, Ok(true)),
             "got a reply on a connection that was opened after the checkpoint"
         );
+
         Ok(())
     })
 }
@@ -170,15 +182,18 @@ fn suspended_task_resumes_on_another_node() -> Result<()> {
             cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
         redis_command(cluster, "redis-0", &watcher, "SET key kept")?;
         cluster.ctl(&["checkpoint", "create", "redis-0", "--name", "sleep"])?;
+
         wait::until_ok("the task to be suspended", WAIT_TIMEOUT, || {
             let task = cluster.task("redis-0")?;
             ensure!(task.phase == "stopped" && task.suspended == "sleep", "{task:?}");
             Ok(())
         })?;
+
         cluster.audit()?;
         wait_for_replication(cluster, "sleep")?;
         cluster.ctl(&["cordon", &home])?;
         cluster.ctl(&["checkpoint", "restore", "sleep", "--wait"])?;
+
         let after = cluster.task("redis-0")?;
         ensure!(
             after.phase == "running" && after.suspended.is_empty(),
@@ -190,6 +205,7 @@ fn suspended_task_resumes_on_another_node() -> Result<()> {
             "the key doesn't have its checkpointed value"
         );
         cluster.ctl(&["uncordon", &home])?;
+
         Ok(())
     })
 }
@@ -203,22 +219,26 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
         let arguments =
             ["--mib=64", "--hot-mib=2", "--rate=1", "--files=/var/load", "--file-kib=4"];
         cluster.apply(&load("load", 1, &arguments, 256, "{ timeout: 60s }"))?;
+
         let home = cluster.wait_running("load-0")?.node;
         let watcher =
             cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
         cluster.load_client("load-0", &watcher)?;
+
         let create = |arguments: &[&str]| {
             let all = [&["checkpoint", "create", "load-0", "--leave-running"], arguments].concat();
             cluster.ctl(&all).map(drop)
         };
         create(&["--name", "first"])?;
         create(&["--name", "second", "--base", "first"])?;
+
         let bytes = |name: &str| -> Result<u64> {
             Ok(ready(cluster, name)?.file.context("no file")?.size_bytes)
         };
         let full = bytes("first")?;
         let less = bytes("second")?;
         ensure!(less < full / 3, "{less} of {full} bytes");
+
         // A deleted base checkpoint is no longer listed, but the incremental one still needs its
         // data.
         cluster.ctl(&["checkpoint", "delete", "first"])?;
@@ -233,6 +253,7 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
             .context("state check failed after the rollback")?;
         cluster.ctl(&["checkpoint", "import", &file.to_string_lossy(), "--name", "third"])?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "third", "--as", "twin"])?;
+
         let one = cluster.wait_running("load-0")?;
         let twin = cluster.wait_running("twin-0")?;
         ensure!(one.ip != twin.ip, "the clone has the original's IP address");
@@ -244,6 +265,7 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
             .load_client("load-0", &watcher)?
             .check()
             .context("state check of the original failed after cloning")?;
+
         let target =
             cluster.node_names().into_iter().find(|node| *node != twin.node).context("nodes")?;
         cluster.migrate_and_wait("twin-0", &target)?;
@@ -251,6 +273,7 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
             .load_client("twin-0", &watcher)?
             .check()
             .context("state check of the clone failed after migration")?;
+
         let damaged = std::fs::read(&file)?;
         std::fs::write(&file, &damaged[..damaged.len() / 2])?;
         let refused = cluster.ctl_refused(
@@ -278,16 +301,19 @@ fn node_loss_restores_latest_checkpoint() -> Result<()> {
         redis_command(cluster, "redis-0", &watcher, "SET key late")?;
         wait_for_replication(cluster, "safe")?;
         cluster.power_off(&home)?;
+
         wait::until_ok("the task to run on another node", FAILOVER_TIMEOUT, || {
             let task = cluster.task("redis-0")?;
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
         })?;
+
         let node = cluster.task("redis-0")?.node;
         ensure!(
             redis_command(cluster, "redis-0", &node, "GET key")? == "early",
             "the task wasn't restored from the checkpoint"
         );
+
         cluster.up()
     })
 }
@@ -298,6 +324,7 @@ fn periodic_checkpoints_are_taken_and_pruned() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&format!("{}  checkpoint: {{ interval: 2s, keep: 2 }}\n", counter()))?;
         cluster.wait_running("counter-0")?;
+
         let mut seen = std::collections::BTreeSet::new();
         wait::until_ok("five checkpoints to be taken", FAILOVER_TIMEOUT, || {
             let ready =
@@ -306,9 +333,11 @@ fn periodic_checkpoints_are_taken_and_pruned() -> Result<()> {
             ensure!(seen.len() >= 5, "{seen:?}");
             Ok(())
         })?;
+
         let kept = cluster.checkpoints()?;
         ensure!(kept.iter().filter(|c| c.phase == "ready").count() <= 3, "{kept:?}");
         ensure!(kept.iter().all(|c| c.reason == "policy" && c.phase != "failed"), "{kept:?}");
+
         // Remove the policy, so that no checkpoint is in progress when the test ends.
         cluster.apply(&counter())?;
         wait::until_ok("the last checkpoint to finish", WAIT_TIMEOUT, || {
@@ -341,6 +370,7 @@ fn failed_checkpoint_leaves_task_running() -> Result<()> {
             ensure!(cluster.checkpoint(name)?.phase == "failed", "checkpoint {name} didn't fail");
             wait_for_count_above(cluster, count)?;
         }
+
         // Kill the agent when the checkpoint file is almost complete.
         let pause =
             cluster.failpoint(&before.node, FaultPoint::CheckpointWritten, FaultAction::Pause)?;
@@ -349,6 +379,7 @@ fn failed_checkpoint_leaves_task_running() -> Result<()> {
         cluster.kill(&before.node)?;
         drop(pause);
         cluster.up()?;
+
         wait::until_ok("the checkpoint to be ready or failed", WAIT_TIMEOUT, || {
             let checkpoint = cluster.checkpoint("killed")?;
             ensure!(checkpoint.phase != "taking", "the checkpoint is in progress");
@@ -357,9 +388,11 @@ fn failed_checkpoint_leaves_task_running() -> Result<()> {
         if !cluster.task("counter-0")?.suspended.is_empty() {
             cluster.ctl(&["checkpoint", "restore", "--no-wait", "killed"])?;
         }
+
         let now = cluster.wait_running("counter-0")?;
         ensure!(now.restarts == 0, "{now:?}");
         wait_for_count_above(cluster, count)?;
+
         cluster.audit()
     })
 }
@@ -371,6 +404,7 @@ fn failed_restore_is_retried_without_cold_start() -> Result<()> {
         cluster.apply(&counter())?;
         let before = cluster.wait_running("counter-0")?;
         let count = wait_for_count_above(cluster, 30)?;
+
         // A task that started from its image wouldn't have this marker file.
         cluster.ctl(&["exec", "counter-0", "--", "touch", "/kept"])?;
         cluster.ctl(&["checkpoint", "create", "counter-0", "--name", "good", "--leave-running"])?;
@@ -378,6 +412,7 @@ fn failed_restore_is_retried_without_cold_start() -> Result<()> {
         for node in cluster.node_names().into_iter().filter(|node| *node != before.node) {
             cluster.ctl(&["cordon", &node])?;
         }
+
         let check_restored = || -> Result<()> {
             cluster.wait_running("counter-0")?;
             cluster
@@ -386,11 +421,13 @@ fn failed_restore_is_retried_without_cold_start() -> Result<()> {
             ensure!(read_counts(cluster)?.0 >= count, "the task lost its count");
             Ok(())
         };
+
         let failpoint =
             cluster.failpoint(&before.node, FaultPoint::CheckpointRestored, FaultAction::Fail)?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "good"])?;
         failpoint.wait_reached()?;
         check_restored()?;
+
         // Kill the agent before anything is unpacked, and again while the restored processes are
         // held.
         for point in [FaultPoint::TargetPrepared, FaultPoint::CheckpointRestored] {
@@ -402,9 +439,11 @@ fn failed_restore_is_retried_without_cold_start() -> Result<()> {
             cluster.up()?;
             check_restored().with_context(|| format!("killed at {}", point.name()))?;
         }
+
         for node in cluster.node_names().iter() {
             cluster.ctl(&["uncordon", node]).map(drop)?;
         }
+
         cluster.audit()
     })
 }

@@ -56,6 +56,7 @@ fn projects_deploy_and_connect() -> Result<()> {
         let scratch = tempfile::tempdir()?;
         let user = &ComposeUser { cluster, scratch: scratch.path() };
         user.prepare()?;
+
         let is_run = |(name, ..): &(&str, u16, &str)| short_or_full(SHORT_RUN.contains(name), true);
         let projects: Vec<_> = PROJECTS.into_iter().filter(is_run).collect();
         std::thread::scope(|scope| {
@@ -64,6 +65,7 @@ fn projects_deploy_and_connect() -> Result<()> {
                     user.run(&format!("apply -f {name} --wait")).map(drop)
                 })
             };
+
             let threads: Vec<_> = projects
                 .chunks(projects.len().div_ceil(4))
                 .map(|some| scope.spawn(move || apply(some)))
@@ -72,9 +74,11 @@ fn projects_deploy_and_connect() -> Result<()> {
                 .into_iter()
                 .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
         })?;
+
         for (name, port, answer) in projects {
             user.wait_for_response(port, answer).context(name)?;
         }
+
         ensure!(
             user.http_get(28199).is_err(),
             "a port published on localhost is reachable from the network"
@@ -89,12 +93,14 @@ fn projects_deploy_and_connect() -> Result<()> {
         check_failed_dependency(cluster)?;
         check_isolation(cluster)?;
         check_namespace_lifecycle(user)?;
+
         // The README's example.
         std::fs::write(scratch.path().join("port"), "PORT=28121")?;
         user.run(&format!(
             "apply -f ../../../examples/compose --env-file {}/port --wait",
             scratch.path().display()
         ))?;
+
         user.wait_for_response(28121, "visit 2")
     })
 }
@@ -105,6 +111,7 @@ fn check_project_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
         let message = user.run(&format!("apply --no-wait -f {name}"))?;
         ensure!(message.lines().all(|line| line.ends_with("unchanged")), "{message}");
     }
+
     std::fs::write(user.scratch.join("release"), "RELEASE=2")?;
     user.run(&format!(
         "apply -f flask --build --env-file {}/release --wait",
@@ -115,15 +122,18 @@ fn check_project_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
     user.wait_for_response(28110, "flower(scheduler scheduler)")?;
     user.run("migrate wordpress-0.wordpress --wait")?;
     user.wait_for_response(28101, "wordpress(PostgreSQL quill)")?;
+
     for name in ["django", "nextcloud", "tailscale", "wordpress"] {
         user.run(&format!("delete -f {name} --volumes --wait"))?;
     }
+
     for kind in ["workloads -A", "secrets -A", "namespaces"] {
         ensure!(
             !user.run(&format!("get {kind}"))?.contains("wordpress"),
             "{kind} of a deleted project remain"
         );
     }
+
     Ok(())
 }
 
@@ -134,6 +144,7 @@ fn check_convert(user: &ComposeUser<'_>) -> Result<()> {
     let manifests = user.run("convert -f authelia --show-secrets")?;
     let documents: Vec<_> = manifests.splitn(3, "---\n").collect();
     let ["", namespace, others] = documents[..] else { bail!("too few documents: {manifests}") };
+
     ensure!(namespace.contains("kind: Namespace"), "{namespace}");
     // This project's namespace was created by hand, and so lacks the label.
     user.cluster.ctl_with_stdin(&["diff", "-f", "-"], others.as_bytes())?;
@@ -158,6 +169,7 @@ fn check_invalid_files(cluster: &Cluster) -> Result<()> {
             .ctl_refused(&["apply", "--no-wait", "-f", "-", "-p", "photos"], file.as_bytes())?;
         ensure!(stderr.contains("stdin:3:") && stderr.contains(wanted), "{stderr}");
     }
+
     for (flags, wanted) in
         [("-p com", "choose another with -p"), ("-p a -n b", "differs from --namespace")]
     {
@@ -166,6 +178,7 @@ fn check_invalid_files(cluster: &Cluster) -> Result<()> {
         let stderr = cluster.ctl_refused(&arguments, b"services: {a: {image: 'app:1'}}")?;
         ensure!(stderr.contains(wanted), "{stderr}");
     }
+
     cluster.ctl_refused(&["get", "workload", "a.photos"], b"").map(drop)
 }
 
@@ -177,12 +190,14 @@ services:
   setup: {image: 'app:1', volumes: [/state], command: sh -c '! mkdir /state/tried'}
   web: {image: 'app:1', depends_on: {setup: {condition: service_completed_successfully}}}";
     let stderr = cluster.ctl_refused(&["apply", "-f", "-"], file)?;
+
     ensure!(
         stderr.contains("failed waiting for dependency setup.twice")
             && cluster.task("web-0.twice").is_err(),
         "{stderr}"
     );
     cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], file)?;
+
     cluster.ctl_with_stdin(&["delete", "-f", "-", "--volumes", "--wait"], file).map(drop)
 }
 
@@ -194,6 +209,7 @@ fn check_isolation(cluster: &Cluster) -> Result<()> {
   web: {image: 'app:1', environment: {NAME: web, CALLS: 'http://db http://db.left http://db.right'}}";
     cluster.ctl_with_stdin(&["apply", "-f", "-", "-p", "left", "--wait"], file)?;
     cluster.ctl_with_stdin(&["apply", "-f", "-", "-n", "right", "--wait"], file)?;
+
     for (task, wanted) in
         [("web-0.left", "web(left left -)"), ("web-0.right", "web(right - right)")]
     {
@@ -203,6 +219,7 @@ fn check_isolation(cluster: &Cluster) -> Result<()> {
             Ok(())
         })?;
     }
+
     Ok(())
 }
 
@@ -215,6 +232,7 @@ fn check_namespace_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
         "{name: kept, services: {a: {image: 'app:1', stop_signal: SIGKILL, volumes: ['v:/v']}}, \
          volumes: {v: {}}}",
     )?;
+
     let run = |verb: &str| user.run(&format!("{verb} -f {}", path.display()));
     let exists = || user.run("get namespace kept").is_ok();
     ensure!(run("apply --dry-run")?.contains("namespace/kept created") && !exists());
@@ -238,6 +256,7 @@ fn check_namespace_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
         user.run("get namespace kept -o yaml")?.contains("77Gi"),
         "the user's quota was overwritten"
     );
+
     Ok(())
 }
 
@@ -258,9 +277,11 @@ impl ComposeUser<'_> {
         for image in ["busybox", "redis", "postgres"] {
             self.cluster.import(image)?;
         }
+
         self.run("image build -t app:1 app")?;
         self.run("namespace create authelia")?;
         self.run("-n authelia secret create smtp-login --from-literal smtp_login=postman")?;
+
         self.run("run -d --name mailer -e NAME=mailer app:1").map(drop)
     }
 

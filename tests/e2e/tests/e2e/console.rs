@@ -18,11 +18,13 @@ fn run_browser(cluster: &Cluster, file: &str) -> Result<()> {
     playwright
         .args(["node_modules/.bin/playwright", "test", file])
         .current_dir(repository().join("ctl/console"));
+
     let status = playwright
         .env("CLUSTERCTL", built_binary("clusterctl")?)
         .env("DRAY_LOCAL_DIR", cluster.dir())
         .status()?;
     ensure!(status.success(), "the browser tests in {file} failed");
+
     Ok(())
 }
 
@@ -33,9 +35,11 @@ fn console_operates_a_cluster_under_a_client() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&redis(1, "60s"))?;
         cluster.wait_running("redis-0")?;
+
         let client = cluster.start_counter_every(Duration::from_millis(20), "redis-0", "node-3")?;
         run_browser(cluster, "operate.spec.ts")?;
         client.wait_for_progress(Duration::from_secs(30))?;
+
         let errors = client.stop().errors;
         ensure!(errors.is_empty(), "client errors: {errors:?}");
         Ok(())

@@ -29,6 +29,7 @@ fn node_enforces_disk_limits_and_reserve() -> Result<()> {
             .find(|node| *node != home)
             .context("no second node")?;
         cluster.migrate_and_wait("calm-0", &away)?;
+
         cluster.ctl(&[
             "exec",
             "calm-0",
@@ -37,6 +38,7 @@ fn node_enforces_disk_limits_and_reserve() -> Result<()> {
             "-c",
             "dd if=/dev/urandom of=/file bs=1024 count=2048",
         ])?;
+
         // Leave too little space above the reserve for the file. With no space at all, the
         // scheduler would reject the node for disk pressure.
         let disk = rustix::fs::statvfs(cluster.data_dir(&home)?)?;
@@ -44,6 +46,7 @@ fn node_enforces_disk_limits_and_reserve() -> Result<()> {
         let limits =
             format!("[limits]\ndisk_reserve = \"{reserve_kib}Ki\"\ncontainer_files = \"1Mi\"\n");
         cluster.configure(&home, &limits)?;
+
         wait::until_ok("the migration to be rejected", WAIT_TIMEOUT, || {
             let outcome = format!("{:?}", cluster.migrate_and_wait("calm-0", &home));
             ensure!(outcome.contains("of disk") && outcome.contains("disk_reserve"), "{outcome}");
@@ -60,6 +63,7 @@ fn thick_volume_accepts_writes_on_full_disk() -> Result<()> {
         for node in cluster.node_names().iter() {
             cluster.configure(node, THICK_VOLUMES)?;
         }
+
         cluster.apply(&with_volume())?;
         let write = "dd if=/dev/urandom of=/data/file bs=1M count=20 conv=fsync && rm /data/file \
                      && sync -f /data";
@@ -72,6 +76,7 @@ fn thick_volume_accepts_writes_on_full_disk() -> Result<()> {
             }
             cluster.ctl(&["migrate", "db-0", "--wait"])?;
         }
+
         Ok(())
     })
 }

@@ -24,6 +24,7 @@ fn tutorial_works() -> Result<()> {
             let (line, expected) = step.split_once('\n').unwrap_or((step, ""));
             let mut shell = Command::new("bash");
             shell.args(["-ec", &format!("exec 2>&1; {line}")]).current_dir(repository());
+
             let output = shell
                 .env("PATH", &path)
                 .env("HOME", home.path())
@@ -31,6 +32,7 @@ fn tutorial_works() -> Result<()> {
                 .output()?;
             let printed = String::from_utf8(output.stdout)?;
             ensure!(output.status.success(), "`{line}` failed:\n{printed}");
+
             for wanted in expected.lines().filter(|wanted| *wanted != "...") {
                 ensure!(
                     shape(&printed).contains(&shape(wanted)),
@@ -38,6 +40,7 @@ fn tutorial_works() -> Result<()> {
                 );
             }
         }
+
         Ok(())
     })
 }
@@ -62,6 +65,7 @@ fn links_resolve() -> Result<()> {
             }
         }
     }
+
     ensure!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
     Ok(())
 }
@@ -109,14 +113,17 @@ fn configuration_reference_is_up_to_date() -> Result<()> {
         page += &format!("\n## dray-{daemon}\n\n```toml\n{example}```\n");
         check_keys(daemon, &example)?;
     }
+
     let path = repository().join("docs/configuration.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, &page)?;
     }
+
     ensure!(
         read_to_string(path)? == page,
         "docs/configuration.md is stale: run this test with UPDATE_DOCS=1"
     );
+
     Ok(())
 }
 
@@ -128,6 +135,7 @@ fn check_keys(daemon: &str, example: &str) -> Result<()> {
         .filter_map(|line| line.trim_start_matches("# ").split(' ').next())
         .collect();
     let sections = lines.iter().copied().filter(|word| word.starts_with('['));
+
     // These sections are maps, with keys of the operator's choice.
     let with_fixed_keys =
         sections.filter(|name| !["[labels]", "[capacity.counted]"].contains(name));
@@ -142,6 +150,7 @@ fn check_keys(daemon: &str, example: &str) -> Result<()> {
         let (_, keys) = error
             .split_once("`unknown`, expected")
             .with_context(|| format!("{section}: {error}"))?;
+
         for key in keys.split('`').skip(1).step_by(2) {
             let is_shown = lines
                 .iter()
@@ -149,5 +158,6 @@ fn check_keys(daemon: &str, example: &str) -> Result<()> {
             ensure!(is_shown, "deploy/config/{daemon}.toml lacks {section} {key}");
         }
     }
+
     Ok(())
 }

@@ -72,12 +72,14 @@ fn check_encryption_is_required(cluster: &Cluster) -> Result<()> {
         "mkdir -p /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www";
     cluster.apply(&shell("shop", 1, serve))?;
     cluster.apply(&shell("cli", 1, "sleep 1000"))?;
+
     let home = cluster.wait_running("shop-0")?.node;
     let other =
         cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
     if cluster.wait_running("cli-0")?.node == home {
         cluster.migrate_and_wait("cli-0", &other)?;
     }
+
     ensure!(!is_reachable(cluster)?, "a node with encryption enabled accepted unencrypted traffic");
     let second = enable_encryption(cluster, "node-2")?;
     let result = wait::until_ok("a response over the encrypted link", WAIT_TIMEOUT, || {
@@ -87,6 +89,7 @@ fn check_encryption_is_required(cluster: &Cluster) -> Result<()> {
         ensure!(is_reachable(cluster)?, "no response");
         Ok(())
     });
+
     // Migration still works: packets buffered for the frozen task travel over the encrypted link
     // too.
     let result = result
@@ -97,6 +100,7 @@ fn check_encryption_is_required(cluster: &Cluster) -> Result<()> {
         .and_then(|()| is_reachable(cluster));
     stop_wireguard_go(second)?;
     ensure!(answered?, "no response after migration");
+
     Ok(())
 }
 

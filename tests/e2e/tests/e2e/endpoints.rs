@@ -78,6 +78,7 @@ fn check_full_mesh(cluster: &Cluster, when: &str) -> Result<()> {
             );
         }
     }
+
     took.sort_unstable();
     eprintln!(
         "connected {when}: median {:?}, longest {:?}",
@@ -85,6 +86,7 @@ fn check_full_mesh(cluster: &Cluster, when: &str) -> Result<()> {
         took[took.len() - 1]
     );
     ensure!(took[took.len() - 1] < ARP_RETRY_INTERVAL, "{when}: {took:?}");
+
     Ok(())
 }
 

@@ -32,6 +32,7 @@ fn best_available_engine_tracks_dirty_pages() -> Result<()> {
             let migration = scene.check_outcome(cluster, &name)?;
             expect_phase(&migration, "cleaned")?;
             check_precopy(&migration, mib << 20).with_context(|| format!("{mib} MiB"))?;
+
             let stall_us = scene.counting.stats().max_latency_us(0, u64::MAX);
             println!(
                 "engine {}: {mib} MiB: {} rounds, frozen {} ms, stall {} ms, {} KiB while frozen",
@@ -41,9 +42,11 @@ fn best_available_engine_tracks_dirty_pages() -> Result<()> {
                 stall_us / 1000,
                 migration.frozen_bytes >> 10
             );
+
             scene.finish()
         })?;
     }
+
     Ok(())
 }
 
@@ -55,11 +58,13 @@ fn check_precopy(migration: &Migration, memory_bytes: u64) -> Result<()> {
         DirtyTracking::SoftDirty => "softDirty",
         DirtyTracking::None => "none",
     };
+
     ensure!(
         migration.params.dirty_tracking == engine,
         "used engine {} instead of {engine}",
         migration.params.dirty_tracking
     );
+
     ensure!(migration.rounds.len() > 1, "{:?}", migration.rounds);
     let first = migration.rounds[0].sent_bytes;
     ensure!(first >= memory_bytes, "{first} bytes in the first round");
@@ -68,5 +73,6 @@ fn check_precopy(migration: &Migration, memory_bytes: u64) -> Result<()> {
         "{} bytes sent during the freeze",
         migration.frozen_bytes
     );
+
     Ok(())
 }

@@ -52,6 +52,7 @@ fn copied_files_keep_their_inodes_and_locks_need_consent() -> Result<()> {
                 "--verify",
                 verify,
             ])?;
+
             let output = cluster.ctl(&["get", "migrations", "-o", "yaml"])?;
             ensure!(output.contains("filesRenumbered: true"), "{output}");
             let after = numbers(cluster, TASK)?;

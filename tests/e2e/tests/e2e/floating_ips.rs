@@ -83,6 +83,7 @@ fn server(name: &str, fields: &str) -> String {
         "image": "python:3.11", "command": ["/usr/bin/python3", "-c", SERVER],
         "ports": [{ "port": 7000 }, { "port": 7000, "protocol": "udp" }],
     });
+
     format!(
         "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, \
          lease: 0s, update: {{minReady: 0s}}, template: {{terminationGracePeriod: 0s, containers: \
@@ -95,10 +96,12 @@ fn start(cluster: &Cluster, fields: &str) -> Result<Vec<String>> {
     cluster.import("python")?;
     let workload = server("echo", &format!("floatingIP: {ADDRESS}, {fields}"));
     cluster.apply(&format!("{workload}\n---\n{}", pool("10.77.0.150-10.77.0.151")))?;
+
     let home = cluster.wait_running("echo-0")?.node;
     let mut nodes = cluster.node_names();
     nodes.sort_by_key(|node| *node != home);
     wait_for_answers(cluster, "tcp/7000 udp/7000", &format!("{CLIENT} {CLIENT}"))?;
+
     Ok(nodes)
 }
 
@@ -118,6 +121,7 @@ fn connections_outlive_their_former_nodes() -> Result<()> {
         let holding = cluster.start_script(HOLD, &[ADDRESS])?;
         wait_for_answers(cluster, "tcp/7001 udp/7001 udp/40000", "closed closed closed")?;
         cluster.ctl(&["local", "exec", "client", "busybox", "ping", "-c1", ADDRESS])?;
+
         for node in &nodes[..2] {
             let answers = cluster.python(node, ASK, &[ADDRESS, "tcp/7000", "udp/7000"])?;
             ensure!(answers.matches("10.88.").count() == 2, "from {node}: {answers}");
@@ -132,12 +136,14 @@ fn connections_outlive_their_former_nodes() -> Result<()> {
                 "10.88.0.1",
             ])?;
         }
+
         check_arp_during_freeze(cluster, &nodes)?;
         for (source, target) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[2])] {
             cluster.migrate_and_wait("echo-0", target)?;
             cluster.set_partitioned(source, true)?;
             wait_for_answers(cluster, "tcp/7000 udp/7000", &format!("{CLIENT} {CLIENT}"))?;
         }
+
         let result = holding.finish()?;
         ensure!(result == format!("{ADDRESS} {ADDRESS} still there?"), "{result}");
         nodes[..2].iter().try_for_each(|node| cluster.set_partitioned(node, false))
@@ -156,12 +162,14 @@ fn check_arp_during_freeze(cluster: &Cluster, nodes: &[String]) -> Result<()> {
     cluster.migrate("echo-0", &nodes[1])?;
     paused.wait_reached()?;
     arping()?;
+
     let cut = Partition::between(cluster, "scheduler-1", &nodes[0])?;
     drop(paused);
     wait::until("the commit", WAIT_TIMEOUT, || {
         Ok((cluster.task("echo-0")?.node == nodes[1]).then_some(()))
     })?;
     wait_for_answers(cluster, "tcp/7000", CLIENT)?;
+
     let owners = watching.finish()?;
     ensure!(owners == "2", "the owner should change once, but there were {owners} in turn");
     drop(cut);
@@ -187,6 +195,7 @@ fn partitioned_node_stops_answering_before_another_begins() -> Result<()> {
         drop(cuts);
         cluster.wait_for_exit_on(&nodes[0], "echo-0")?;
         wait_for_answers(cluster, "tcp/7000", CLIENT)?;
+
         let owners = watching.finish()?;
         ensure!(owners == "2", "the owner should change once, but there were {owners} in turn");
         Ok(())
@@ -204,12 +213,14 @@ fn policies_hold_and_bad_addresses_are_refused() -> Result<()> {
         let from = |task, args: &[&str]| {
             cluster.ctl(&[&["exec", task, "--", "python3", "-c", ASK], args].concat())
         };
+
         let connect = "import socket; socket.create_connection(('10.77.0.200', 9001), 2, ('', 0))";
         ensure!(
             cluster.ctl(&["exec", "echo-0", "--", "python3", "-c", connect]).is_err(),
             "`egress: none` was ignored"
         );
         cluster.apply(&server("other", "floatingIP: auto"))?;
+
         let ip = cluster.wait_running("other-0")?.ip;
         cluster.ctl(&["exec", "other-0", "--", "python3", "-c", connect])?;
         let answers = from("other-0", &[ADDRESS, "tcp/7000", "tcp/7001"])?;
@@ -237,11 +248,13 @@ fn policies_hold_and_bad_addresses_are_refused() -> Result<()> {
             let refusal = cluster.ctl_refused(&["apply", "-f", "-"], manifest.as_bytes())?;
             ensure!(refusal.contains(expected), "{refusal}");
         }
+
         cluster.apply(&format!(
             "{}\n---\n{}",
             pool("10.77.0.150/31, 10.77.0.200"),
             server("third", "floatingIP: auto")
         ))?;
+
         wait::until("the probe to find the client machine", WAIT_TIMEOUT, || {
             Ok(cluster
                 .task("third-0")?
@@ -249,6 +262,7 @@ fn policies_hold_and_bad_addresses_are_refused() -> Result<()> {
                 .contains("10.77.0.200 is in use by the machine with MAC")
                 .then_some(()))
         })?;
+
         cluster.ctl(&["delete", "workload", "third", "--wait"]).map(drop)
     })
 }
@@ -265,18 +279,21 @@ fn tasks_start_together_and_follow_a_changed_address() -> Result<()> {
             )
         };
         apply("floatingIP: auto, replicas: 8")?;
+
         let failed: Vec<_> = cluster
             .events()?
             .into_iter()
             .filter(|event| event.message.contains("failed"))
             .collect();
         ensure!(failed.is_empty(), "{failed:?}");
+
         for (fields, shown) in [("floatingIP: 10.77.0.159", "10.77.0.159"), ("priority: 0", "")] {
             apply(fields)?;
             let address =
                 cluster.ctl(&["get", "task", "echo-0", "-o", "jsonpath={.floatingIP}"])?;
             ensure!(address.trim() == shown, "{fields}: {address}");
         }
+
         Ok(())
     })
 }
@@ -291,16 +308,20 @@ fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
             format!("#!/bin/sh\necho $DRAY_NODE $1 $2 $DRAY_TASK >>{}\n", log.display()),
         )?;
         std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755))?;
+
         for node in cluster.node_names() {
             cluster.configure(&node, &format!("floating_ip_hook = {hook:?}"))?;
         }
+
         let nodes = start(cluster, "priority: 0")?;
         let via = cluster.member(&nodes[0])?.underlay().to_string();
         cluster.ctl(&["local", "exec", "client", "ip", "route", "add", ADDRESS, "via", &via])?;
+
         let holding = cluster.start_script(HOLD, &[ADDRESS])?;
         cluster.migrate_and_wait("echo-0", &nodes[1])?;
         let calls = [(0, "acquire"), (1, "acquire"), (0, "release")]
             .map(|(node, verb)| format!("{} {verb} {ADDRESS} echo-0\n", nodes[node]));
+
         wait::until_ok("the hook to follow, and the detour to show", WAIT_TIMEOUT, || {
             let called = std::fs::read_to_string(&log)?;
             let node = cluster.ctl(&["describe", "node", &nodes[0]])?;
@@ -310,6 +331,7 @@ fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
             );
             Ok(())
         })?;
+
         holding.finish()?;
         // `acquire` is repeated after 30 seconds.
         wait::until("the hook's last call", WAIT_TIMEOUT, || {
@@ -317,9 +339,11 @@ fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
                 .then_some(()))
         })?;
         std::fs::write(&hook, "#!/bin/sh\nexit 1\n")?;
+
         let reboot = ["cluster", "reboot", &nodes[1], "--connections", "2s", "--cut-connections"];
         let stopped = cluster.ctl_refused(&reboot, b"")?;
         ensure!(stopped.contains("hasn't moved the floating IP of echo-0"), "{stopped}");
+
         Ok(())
     })
 }

@@ -35,6 +35,7 @@ fn healthcheck_drives_readiness_and_restarts() -> Result<()> {
         let probe = "healthcheck: { http: { port: 8080, path: /healthz }, interval: 1s, timeout: \
                      1s, startPeriod: 1day }";
         cluster.apply(&shell_with_probes("web", script, probe))?;
+
         wait::until_ok("the readiness failure to be reported", WAIT_TIMEOUT, || {
             let task = cluster.task("web-0")?;
             ensure!(
@@ -43,6 +44,7 @@ fn healthcheck_drives_readiness_and_restarts() -> Result<()> {
             );
             Ok(())
         })?;
+
         let waited = cluster
             .ctl_refused(&["scale", "web", "--replicas", "1", "--wait", "--timeout", "1s"], b"")?;
         ensure!(waited.contains("0 of 1 ready"), "{waited}");
@@ -53,11 +55,13 @@ fn healthcheck_drives_readiness_and_restarts() -> Result<()> {
             "`get workloads` doesn't show 1/1 ready"
         );
         cluster.ctl(&["exec", "web-0", "--", "rm", "/www/healthz"])?;
+
         wait::until_ok("the task to restart", WAIT_TIMEOUT, || {
             let task = cluster.task("web-0")?;
             ensure!(task.restarts == 1 && task.phase == "running" && !task.ready, "{task:?}");
             Ok(())
         })?;
+
         let events = cluster.events()?;
         let has_event = |reason: &str, message: &str| {
             events.iter().any(|event| event.reason == reason && event.message.contains(message))
@@ -68,6 +72,7 @@ fn healthcheck_drives_readiness_and_restarts() -> Result<()> {
             "{events:?}"
         );
         check_separate_liveness_probe(cluster)?;
+
         cluster.ctl(&["delete", "workload", "web", "db", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
@@ -83,11 +88,13 @@ fn check_separate_liveness_probe(cluster: &Cluster) -> Result<()> {
     wait_for_readiness(cluster, "db-0", true)?;
     cluster.ctl(&["exec", "db-0", "--", "rm", "/tmp/ready"])?;
     wait_for_readiness(cluster, "db-0", false)?;
+
     let message = cluster.task("db-0")?.message;
     ensure!(message == "readiness: `test` exited with code 1", "{message:?}");
     cluster.ctl(&["exec", "db-0", "--", "touch", "/tmp/ready"])?;
     wait_for_readiness(cluster, "db-0", true)?;
     ensure!(cluster.task("db-0")?.restarts == 0, "the task was restarted");
+
     Ok(())
 }
 
@@ -101,6 +108,7 @@ fn frequent_exec_probe_does_not_disturb_migration() -> Result<()> {
                      1s, failureThreshold: 30 }";
         cluster.apply(&shell_with_probes("counter", COUNTER_SCRIPT, probe))?;
         wait_for_readiness(cluster, "counter-0", true)?;
+
         for _ in 0..4 {
             let here = cluster.task("counter-0")?.node;
             let others = cluster.node_names().into_iter().find(|node| *node != here);
@@ -108,9 +116,11 @@ fn frequent_exec_probe_does_not_disturb_migration() -> Result<()> {
             let task = cluster.task("counter-0")?;
             ensure!(task.ready && task.restarts == 0, "{task:?}");
         }
+
         let events = cluster.events()?;
         let unready = events.iter().find(|event| event.reason == "NotReady");
         ensure!(unready.is_none(), "{unready:?}");
+
         cluster.ctl(&["delete", "workload", "counter", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
@@ -123,16 +133,19 @@ fn init_reaps_orphans_and_readiness_probe_never_restarts() -> Result<()> {
         let fields = "init: true
         readinessProbe: { tcp: { port: 1 }, interval: 100ms, timeout: 100ms, failureThreshold: 1, startPeriod: 0s }";
         cluster.apply(&shell_with_probes("app", "(sleep 0.1 &); exec sleep 9999", fields))?;
+
         let source = cluster.wait_running("app-0")?.node;
         let target =
             cluster.node_names().into_iter().find(|node| *node != source).unwrap_or_default();
         cluster.migrate_and_wait("app-0", &target)?;
+
         let states = cluster.ctl(&["exec", "app-0", "sh", "-c", "cat /proc/[0-9]*/stat"])?;
         ensure!(states.starts_with("1 (.dray-init)") && !states.contains(") Z "), "{states}");
         ensure!(
             !cluster.ctl(&["diff", "app-0"])?.contains("dray-init"),
             "`commit` would save the init process"
         );
+
         let task = cluster.task("app-0")?;
         ensure!(!task.ready && task.restarts == 0 && task.node == target, "{task:?}");
         cluster.ctl(&["delete", "workload", "app"]).map(drop)

@@ -237,6 +237,7 @@ with socket.create_server(('127.0.0.1', 1790)) as listener:
     pause('blocked')
 pause('closed')
 ";
+
     with_script("tcp-md5", SCRIPT, |cluster| {
         expect_blocker(cluster, "has a socket with TCP-MD5")?;
         wait_for_step(cluster, "closed")

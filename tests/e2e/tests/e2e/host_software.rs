@@ -146,6 +146,7 @@ impl HostShell {
             "-ec",
             ENTER,
         ])?;
+
         Ok(HostShell(
             command
                 .arg(root)

@@ -51,6 +51,7 @@ fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
         import(cluster)?;
         check_rejected_containers(cluster)?;
         check_zombies_migrate(cluster)?;
+
         for (name, container, check) in
             [("server", SERVER, check_server as TaskCheck), ("locked", LOCKED, check_locked)]
         {
@@ -62,13 +63,16 @@ fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
                 .into_iter()
                 .find(|node| *node != home)
                 .context("no second node")?;
+
             wait::until_ok("the application to start", WAIT_TIMEOUT, || check(cluster, &task))?;
             let generation = |task: &str| cluster.ctl(&["exec", task, "cat", "/.dray-generation"]);
             let first = generation(&task)?;
+
             for target in [&away, &home] {
                 cluster.migrate_and_wait(&task, target)?;
                 check(cluster, &task).with_context(|| format!("after migrating to {target}"))?;
             }
+
             ensure!(cluster.task(&task)?.restarts == 0, "{task} was restarted");
             cluster.ctl(&["checkpoint", "create", &task, "--name", name, "--leave-running"])?;
             cluster.ctl(&[
@@ -79,16 +83,19 @@ fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
                 &format!("{name}-copy"),
                 "--wait",
             ])?;
+
             check(cluster, &format!("{name}-copy-0")).context("in the restored checkpoint")?;
             ensure!(
                 generation(&task)? == first,
                 "migrating or checkpointing changed the generation"
             );
             cluster.ctl(&["checkpoint", "restore", name, "--wait"])?;
+
             let all =
                 BTreeSet::from([first, generation(&task)?, generation(&format!("{name}-copy-0"))?]);
             ensure!(all.len() == 3, "each restore must create a new generation, got {all:?}");
         }
+
         Ok(())
     })
 }
@@ -185,9 +192,11 @@ fn check_zombies_migrate(cluster: &Cluster) -> Result<()> {
         "dead",
         r#"command: [sh, -c, "setsid sh -c 'sleep 1 & exec sleep 0.5' & exec sleep 999"]"#,
     ))?;
+
     let check = || check_outputs(cluster, "dead-0", &[("ps -o stat | grep -c Z", "2")]);
     wait::until_ok("two zombies", WAIT_TIMEOUT, check)?;
     cluster.ctl(&["migrate", "dead-0", "--wait"])?;
+
     check()
 }
 
@@ -207,6 +216,7 @@ fn check_rejected_containers(cluster: &Cluster) -> Result<()> {
         )?;
         ensure!(stderr.contains(reason), "{container}: {stderr}");
     }
+
     ensure!(cluster.tasks()?.is_empty(), "a rejected workload has tasks");
     Ok(())
 }
@@ -229,10 +239,12 @@ fn import(cluster: &Cluster) -> Result<()> {
         Ok(())
     };
     run(ROOTFS_SCRIPT)?;
+
     // The extended attribute that `setcap cap_net_raw=ep` writes.
     let net_raw = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
     let flags = rustix::fs::XattrFlags::empty();
     rustix::fs::setxattr(root.path().join("caps/busybox"), "security.capability", &net_raw, flags)?;
     run(&format!("tar --xattrs -cf {archive} ."))?;
+
     cluster.ctl(&["image", "import", &archive, "--name", "habits:1"]).map(drop)
 }

@@ -21,6 +21,7 @@ fn revision_keeps_its_image_after_retag() -> Result<()> {
         let app =
             shell("app", 1, "while :; do /bin/busybox sleep 1; done").replace("busybox:1", "app:1");
         cluster.apply(&without_min_ready(&app))?;
+
         let task = cluster.wait_running("app-0")?;
         import(cluster, "two")?;
         let other = cluster
@@ -31,6 +32,7 @@ fn revision_keeps_its_image_after_retag() -> Result<()> {
         cluster.migrate_and_wait("app-0", &other)?;
         ensure!(version(cluster, "app-0")? == "one", "the task's image changed during migration");
         cluster.ctl(&["scale", "app", "--replicas", "3", "--wait", "--timeout", "30s"])?;
+
         for task in cluster.tasks()? {
             ensure!(
                 version(cluster, &task.name)? == "one",
@@ -38,17 +40,20 @@ fn revision_keeps_its_image_after_retag() -> Result<()> {
                 task.name
             );
         }
+
         wait_for_image_count(cluster, 2)?;
         cluster.ctl(&["restart", "app", "--wait", "--timeout", "60s"])?;
         ensure!(version(cluster, "app-0")? == "two", "the new revision uses the old image");
         import(cluster, "three")?;
         cluster.ctl(&["restart", "app", "--wait", "--timeout", "60s"])?;
+
         // Nodes keep the current image, and the previous one for `rollout undo`.
         wait_for_image_count(cluster, 2)?;
         let refusal = cluster.ctl_refused(&["image", "delete", "app:1"], b"")?;
         ensure!(refusal.contains("in use by workload/app"), "{refusal:?}");
         cluster.ctl(&["delete", "workload", "app", "--wait", "--timeout", "30s"])?;
         cluster.ctl(&["image", "delete", "app:1"])?;
+
         wait_for_image_count(cluster, 0)
     })
 }
@@ -63,9 +68,11 @@ fn import(cluster: &Cluster, version: &str) -> Result<()> {
         .context("busybox-static must be installed")?;
     std::os::unix::fs::symlink("busybox", root.join("bin/sh"))?;
     std::fs::write(root.join("version"), version)?;
+
     let status =
         Command::new("tar").arg("-cf").arg(&archive).arg("-C").arg(&root).arg(".").status()?;
     ensure!(status.success(), "tar: {status}");
+
     cluster.ctl(&["image", "import", &archive.to_string_lossy(), "--name", "app:1"]).map(drop)
 }
 
@@ -88,6 +95,7 @@ fn wait_for_image_count(cluster: &Cluster, wanted: usize) -> Result<()> {
                 "{node} has {blobs} blobs, {layers} layers"
             );
         }
+
         Ok(())
     })
 }

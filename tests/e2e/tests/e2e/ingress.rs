@@ -48,10 +48,12 @@ fn self_signed(cluster: &Cluster, name: &str, alternative_names: &str) -> Result
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=Tests -addext"
             .split(' '),
     );
+
     let made = openssl
         .args([&format!("subjectAltName={alternative_names}"), "-out", &crt, "-keyout", &key])
         .output()?;
     ensure!(made.status.success(), "{made:?}");
+
     Ok([crt, key])
 }
 
@@ -77,11 +79,13 @@ fn routes_are_served_and_changes_cut_no_websocket() -> Result<()> {
             1,
             &json!([{ "host": "shop.localhost", "port": 8000 }]),
         ))?;
+
         cluster.wait_for_host("shop.localhost")?;
         let clients = cluster.start_clients("shop.localhost", [20, 0, 0])?;
         check_routes(cluster)?;
         check_bad_input(cluster)?;
         check_localhost(cluster)?;
+
         Traffic::check(&clients.finish()?).map(drop)
     })
 }
@@ -97,12 +101,14 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
         "--from-file",
         &format!("tls.key={key}"),
     ])?;
+
     let routes = json!([
         { "host": "shop.localhost", "path": "/api", "port": 8000, "stripPrefix": true },
         { "host": "shop.localhost", "path": "/old/", "redirect": "https://new.test/", "stripPrefix": true },
         { "host": "plain.test", "path": "/only", "port": 8000, "tls": "none" },
         { "host": "*.own.test", "port": 8000, "tlsSecret": "own" },
     ]);
+
     let h2c = "printf '{\\nservers {\\nprotocols h1 h2c\\n}\\n}\\n:9000 {\\nrespond {http.request.proto}\\n}' | caddy run --adapter caddyfile --config -";
     let spec = json!({
         "ingress": [{ "host": "rpc.test", "port": 9000, "protocol": "grpc", "tls": "internal" }],
@@ -110,9 +116,11 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
     });
     let rpc = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "rpc" }, "spec": spec });
     cluster.apply(&format!("{}\n---\n{rpc}", manifest("api", 1, &routes)))?;
+
     for host in ["shop.localhost", "plain.test", "*.own.test", "rpc.test"] {
         cluster.wait_for_host(host)?;
     }
+
     let ca = cluster.ingress_ca()?.display().to_string();
     let table = [
         ("https://shop.localhost/apis", &ca, format!("shop /apis {CLIENT} 2 200 ")),
@@ -125,6 +133,7 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
         ("https://a.own.test/", &crt, format!("api / {CLIENT} 2 200 ")),
         ("https://rpc.test/", &ca, "HTTP/2.0 2 200 ".into()),
     ];
+
     for (url, ca, expected) in table {
         let answer = curl(
             cluster,
@@ -132,11 +141,13 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
         )?;
         ensure!(answer == expected, "{url}: {answer:?}");
     }
+
     let events = curl(
         cluster,
         &["https://shop.localhost/events", "--cacert", &ca, "--no-buffer", "--max-time", "2"],
     )?;
     ensure!(events.starts_with("data: first"), "{events}");
+
     wait_for_row(cluster, "*.own.test", "Tests")
 }
 
@@ -150,6 +161,7 @@ fn check_localhost(cluster: &Cluster) -> Result<()> {
         [&built_binary("clusterctl")?, cluster.dir()].map(|path| path.display().to_string());
     let _forwarder =
         cluster.start_script(script, &[&clusterctl, "local", "--dir", &dir, "ports"])?;
+
     wait::until_ok("localhost to lead to the ingress", WAIT_TIMEOUT, || {
         cluster
             .ctl(&[
@@ -174,6 +186,7 @@ fn check_bad_input(cluster: &Cluster) -> Result<()> {
             &json!([{ "host": "blog.localhost", "port": 8000, "directives": directives }]),
         )
     };
+
     cluster.ctl(&["namespace", "create", "team"])?;
     let refusals = [
         (
@@ -206,12 +219,15 @@ fn check_bad_input(cluster: &Cluster) -> Result<()> {
         let refusal = cluster.ctl_refused(&["apply", "-f", "-"], manifest.as_bytes())?;
         ensure!(refusal.contains(expected), "{refusal}");
     }
+
     cluster.apply(&with("header X-Team blue"))?;
     cluster.wait_for_host("blog.localhost")?;
+
     // Caddy has a directive of the first name, and refuses the second.
     let odd = json!([{ "host": "log", "port": 1, "tls": "internal" }, { "host": "xn--0.test", "port": 1, "tls": "none" }]);
     cluster.apply(&manifest("odd.team", 0, &odd))?;
     wait_for_row(cluster, "xn--0.test", "Invalid")?;
+
     let later = manifest(
         "shop",
         1,
@@ -226,11 +242,13 @@ fn check_bad_input(cluster: &Cluster) -> Result<()> {
     );
     wait_for_row(cluster, "blog.localhost", "unrecognized directive: no_such")?;
     cluster.wait_for_host("later.localhost")?;
+
     let answer = curl(cluster, &["-k", "https://blog.localhost", "-w", " %header{x-team}"])?;
     ensure!(
         answer == format!("blog.team / {CLIENT} blue"),
         "the last valid route is gone: {answer}"
     );
+
     Ok(())
 }
 
@@ -244,13 +262,16 @@ fn rolling_updates_fail_no_request() -> Result<()> {
             2,
             &json!([{ "host": "shop.localhost", "port": 8000 }]),
         ))?;
+
         cluster.wait_for_host("shop.localhost")?;
         let clients =
             cluster.start_clients("shop.localhost", [0, 8, short_or_full(2000, 10_000)])?;
+
         for replicas in short_or_full(&["2", "1"][..], &["2", "3", "3", "2", "2", "1", "1"]) {
             cluster.ctl(&["scale", "shop", "--replicas", replicas, "--timeout", "90s"])?;
             cluster.ctl(&["restart", "shop", "--timeout", "90s"])?;
         }
+
         eprintln!("{:?}", Traffic::check(&clients.finish()?)?);
         Ok(())
     })
@@ -262,17 +283,20 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
         let [crt, _] = self_signed(cluster, "pebble", &format!("IP:{CLIENT}"))?;
         let _pebble = cluster.start_script(PEBBLE, &[&cluster.dir().display().to_string()])?;
         let server = format!("https://{CLIENT}:14000/dir");
+
         // pebble's certificates are valid for five years, so this ratio has them renewed after
         // eight seconds.
         let options = ["--option=renew_interval 1s", "--option=renewal_window_ratio 0.99999995"];
         cluster.enable_ingress(
             &[&["--acme-server", &server, "--acme-ca", &crt], &options[..]].concat(),
         )?;
+
         // Without options, the command keeps the earlier ones.
         cluster.ctl(&["ingress", "enable", "--timeout", "90s"])?;
         let routes = json!([{ "host": "shop.test", "port": 8000 }, { "host": "blocked.test", "port": 8000 }]);
         cluster.apply(&manifest("shop", 1, &routes))?;
         cluster.wait_for_host("shop.test")?;
+
         let first = host(cluster, "shop.test")?;
         let root = format!("{}/root.pem", cluster.dir().display());
         ensure!(
@@ -280,12 +304,14 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
             "{first}"
         );
         wait_for_row(cluster, "blocked.test", "OrderFailed")?;
+
         // Caddy reads `renew_interval` only when it starts.
         cluster.ctl(&["restart", "ingress.dray-system", "--timeout", "90s"])?;
         wait::until("the certificate to be renewed", WAIT_TIMEOUT, || {
             Ok((host(cluster, "shop.test")?["expiresAt"].as_str() > first["expiresAt"].as_str())
                 .then_some(()))
         })?;
+
         cluster.ctl(&[
             "local",
             "exec",
@@ -298,11 +324,13 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
             &root,
             "https://127.0.0.1:15000/roots/0",
         ])?;
+
         wait::until_ok("a client to accept the certificate", WAIT_TIMEOUT, || {
             let answer = curl(cluster, &["https://shop.test", "--cacert", &root])?;
             ensure!(answer == format!("shop / {CLIENT}"), "{answer}");
             Ok(())
         })?;
+
         cluster.ctl(&["ingress", "disable", "--timeout", "90s"])?;
         ensure!(cluster.task(INGRESS_TASK).is_err(), "the ingress still runs");
         Ok(())
@@ -319,6 +347,7 @@ fn campaign_certificates_survive_the_loss_of_the_node() -> Result<()> {
             2,
             &json!([{ "host": "shop.localhost", "port": 8000 }]),
         ))?;
+
         cluster.wait_for_host("shop.localhost")?;
         let ca = cluster.ingress_ca()?.display().to_string();
         let node = cluster.task(INGRESS_TASK)?.node;
@@ -330,6 +359,7 @@ fn campaign_certificates_survive_the_loss_of_the_node() -> Result<()> {
         };
         let before = serial()?;
         ensure!(before.contains("Serial Number"), "{before}");
+
         let replicated = || {
             anyhow::Ok(
                 serde_json::from_str::<Value>(&cluster.ctl(&[
@@ -342,16 +372,19 @@ fn campaign_certificates_survive_the_loss_of_the_node() -> Result<()> {
                     .clone(),
             )
         };
+
         for _ in 0..2 {
             let last: Value = replicated()?;
             wait::until("a snapshot to be replicated", WAIT_TIMEOUT, || {
                 replicated().map(|now: Value| (now != last).then_some(()))
             })?;
         }
+
         cluster.power_off(&node)?;
         wait::until("the ingress to serve the same certificate", WAIT_TIMEOUT, || {
             Ok((serial()? == before).then_some(()))
         })?;
+
         cluster.up()
     })
 }

@@ -125,6 +125,7 @@ fn restored_checkpoint_is_verified() -> Result<()> {
         start(cluster, TIMER_SLACK_SCRIPT, json!({}))?;
         let node = cluster.wait_running(TASK)?.node;
         cluster.ctl(&["checkpoint", "create", TASK, "--name", "saved"])?;
+
         // The failpoint keeps the first attempt from restoring the timer slack. The second attempt
         // succeeds.
         let _loss = cluster.failpoint(&node, FaultPoint::TargetCarrying, FaultAction::Fail)?;
@@ -136,6 +137,7 @@ fn restored_checkpoint_is_verified() -> Result<()> {
             cluster.log(&node)?.contains("would change the task: tuning of process 1"),
             "the restored state wasn't verified"
         );
+
         wait_for_self_checks(cluster, 1)
     })
 }
@@ -183,6 +185,7 @@ fn campaign(
             freezes_ms
                 .push(migrated.with_context(|| format!("migration {number}"))?.freeze_us / 1000);
         }
+
         freezes_ms.sort_unstable();
         let gaps =
             cluster.events()?.iter().filter(|event| event.reason == "VolumeTrackingGap").count();
@@ -191,6 +194,7 @@ fn campaign(
             "{name}: {migrations} migrations, median freeze {median} ms, {gaps} tracking gap \
              events"
         );
+
         wait_for_self_checks(cluster, writers)
     })
 }
@@ -267,11 +271,13 @@ fn check_rolled_back(cluster: &Cluster, migration: &Migration, difference: &str)
         migration.failure.contains(&format!("content verification failed: {difference}")),
         "{migration:?}"
     );
+
     ensure!(
         cluster.wait_running(TASK)?.node == migration.source,
         "{} wasn't rolled back",
         migration.name
     );
+
     wait_for_self_checks(cluster, 1)
 }
 
@@ -289,6 +295,7 @@ fn zero_file_block(cluster: &Cluster, target: &str) -> Result<()> {
             containers.map(|container| container.path().join("writable/files/upper/tmp/still"));
         Ok(files.find(|file| fs::read(file).is_ok_and(|content| content.last() == Some(&b's'))))
     })?;
+
     Ok(fs::File::options().write(true).open(file)?.write_all_at(&[0; 4096], 2 << 20)?)
 }
 
@@ -298,14 +305,17 @@ fn stop_tracing(cluster: &Cluster, node: &str) -> Result<()> {
         device=$(dirname "$(dirname "$(grep -l "^$1/volumes/" /sys/block/loop*/loop/backing_file)")")
         filter=$(grep -l "^dev == $((7 << 20 | $(cut -d: -f2 "$device/dev"))) " /sys/kernel/tracing/instances/dray-volume-*/events/block/block_rq_complete/filter)
         for one in $filter; do echo 0 >"${one%/events/*}/tracing_on"; done; test -n "$filter""#;
+
     let output = Command::new("unshare")
         .args(["-m", "sh", "-c", SCRIPT, "sh"])
         .arg(cluster.data_dir(node)?)
         .output()?;
+
     ensure!(
         output.status.success(),
         "failed to stop tracing: {}",
         String::from_utf8_lossy(&output.stderr)
     );
+
     Ok(())
 }

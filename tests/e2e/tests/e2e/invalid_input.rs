@@ -16,12 +16,14 @@ fn invalid_input_is_rejected_without_side_effects() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&shell("good", 1, COUNTER_SCRIPT))?;
         cluster.wait_running("good-0")?;
+
         let before = state(cluster)?;
         check_invalid_manifests(cluster)?;
         check_oversized_manifests(cluster)?;
         check_unknown_names(cluster)?;
         check_invalid_migrations(cluster)?;
         check_invalid_images(cluster)?;
+
         let unknown = shell("bad", 1, COUNTER_SCRIPT).replace("busybox:1", "missing:1");
         check_rejected(
             cluster,
@@ -29,11 +31,13 @@ fn invalid_input_is_rejected_without_side_effects() -> Result<()> {
             unknown.as_bytes(),
             &["stdin:11", "image", "missing:1"],
         )?;
+
         ensure!(
             state(cluster)? == before,
             "the cluster state changed from {before} to {}",
             state(cluster)?
         );
+
         Ok(())
     })
 }
@@ -53,6 +57,7 @@ fn check_invalid_manifests(cluster: &Cluster) -> Result<()> {
         Ok(good.replacen(from, to, 1))
     };
     let twice = format!("{good}---\n{good}");
+
     let table = [
         (edit("replicas:", "replica:")?, &["stdin:6", "replica", "did you mean \"replicas\""][..]),
         (
@@ -98,6 +103,7 @@ fn check_invalid_manifests(cluster: &Cluster) -> Result<()> {
     for (manifest, expected) in table {
         check_rejected(cluster, &["apply", "--no-wait", "-f", "-"], manifest.as_bytes(), expected)?;
     }
+
     Ok(())
 }
 
@@ -109,11 +115,13 @@ fn check_oversized_manifests(cluster: &Cluster) -> Result<()> {
         &huge,
         &["stdin", "exceeds the manifest size limit", "MiB"],
     )?;
+
     let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x]\n");
     for level in 1..12 {
         let one = format!("*a{}", level - 1);
         bomb += &format!("a{level}: &a{level} [{}]\n", vec![one; 9].join(", "));
     }
+
     check_rejected(cluster, &["apply", "--no-wait", "-f", "-"], bomb.as_bytes(), &["stdin"])?;
     let deep = format!("a: {}{}\n", "[".repeat(100_000), "]".repeat(100_000));
     check_rejected(cluster, &["apply", "--no-wait", "-f", "-"], deep.as_bytes(), &["stdin"])
@@ -131,6 +139,7 @@ fn check_unknown_names(cluster: &Cluster) -> Result<()> {
     ] {
         check_rejected(cluster, arguments, b"", &["none"])?;
     }
+
     Ok(())
 }
 
@@ -144,18 +153,21 @@ fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
         b"",
         &["none-0"],
     )?;
+
     check_rejected(
         cluster,
         &["migrate", "--no-wait", "good-0", "--to", "node-9"],
         b"",
         &["node-9"],
     )?;
+
     check_rejected(
         cluster,
         &["migrate", "--no-wait", "good-0", "--to", &here],
         b"",
         &["good-0", &here],
     )?;
+
     cluster.ctl(&["cordon", &others[0]])?;
     check_rejected(
         cluster,
@@ -163,6 +175,7 @@ fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
         b"",
         &[&others[0], "cordoned"],
     )?;
+
     cluster.ctl(&["uncordon", &others[0]])?;
     cluster.kill(&others[1])?;
     dray_e2e::wait::until_ok("the node to be lost", std::time::Duration::from_secs(60), || {
@@ -171,21 +184,25 @@ fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
         ensure!(lost, "the node isn't lost yet");
         Ok(())
     })?;
+
     check_rejected(
         cluster,
         &["migrate", "--no-wait", "good-0", "--to", &others[1]],
         b"",
         &[&others[1], "lost"],
     )?;
+
     cluster.up()?;
     cluster.apply(
         &shell("ended", 1, "exit 1").replace("backoff: 200ms", "mode: never, backoff: 200ms"),
     )?;
+
     dray_e2e::wait::until_ok("the task to exit", std::time::Duration::from_secs(30), || {
         let task = cluster.task("ended-0")?;
         ensure!(matches!(task.phase.as_str(), "exited" | "failed"), "{task:?}");
         Ok(())
     })?;
+
     let node = cluster.task("ended-0")?.node;
     let target = cluster.node_names().into_iter().find(|name| *name != node).context("nodes")?;
     check_rejected(
@@ -194,6 +211,7 @@ fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
         b"",
         &["ended-0"],
     )?;
+
     cluster.ctl(&["delete", "workload", "ended", "--wait", "--timeout", "30s"]).map(drop)
 }
 
@@ -216,13 +234,16 @@ fn check_invalid_images(cluster: &Cluster) -> Result<()> {
     import("noise.tar", &[7; 4096], &["noise.tar", "archive"])?;
     import("truncated.tar", &good[..good.len() / 2], &["truncated.tar", "archive"])?;
     import("digest.tar", &corrupted(&good), &["digest.tar", "has digest"])?;
+
     for (name, archive, entry) in malicious_archives()? {
         import(name, &archive, &[name, entry])?;
     }
+
     ensure!(
         !std::path::Path::new("/dray-e2e-escape").exists(),
         "an archive wrote outside of the store"
     );
+
     Ok(())
 }
 
@@ -278,11 +299,13 @@ fn tar_entry(name: &str, kind: u8, link: &str, content: &[u8]) -> Result<Vec<u8>
     put(157, link);
     put(257, "ustar\x0000");
     header[156] = kind;
+
     let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
     header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
     let mut bytes = header.to_vec();
     bytes.write_all(content)?;
     bytes.resize(bytes.len().next_multiple_of(512), 0);
+
     Ok(bytes)
 }
 

@@ -40,6 +40,7 @@ fn wait_for_io_limits(cluster: &Cluster, limits: &[&str]) -> Result<()> {
         "blkio.throttle.write_iops_device",
         "io.max",
     ];
+
     wait::until_ok("the I/O limits to be applied", Duration::from_secs(60), || {
         let files = cluster.cgroup_files(TASK, "blkio", &FILES)?;
         let pid =
@@ -60,6 +61,7 @@ fn wait_for_io_limits(cluster: &Cluster, limits: &[&str]) -> Result<()> {
                 "wrong limits for volume {volume} on device {device}: {files:?}"
             );
         }
+
         Ok(())
     })
 }

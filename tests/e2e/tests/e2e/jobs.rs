@@ -43,26 +43,31 @@ fn node_loss_does_not_rerun_succeeded_tasks() -> Result<()> {
             ensure!(tasks[0].0 == "exited" && tasks[1].0 == "running", "{tasks:?}");
             Ok(())
         })?;
+
         let done = cluster.task("sums-0")?.node;
         let open = cluster.task("sums-1")?.node;
         ensure!(done != open, "both tasks are on {done}");
         cluster.power_off(&done)?;
         cluster.power_off(&open)?;
         cluster.ctl(&["local", "start", &done])?;
+
         wait::until_ok("the job to succeed", FAILOVER_TIMEOUT + WAIT_TIMEOUT, || {
             let jobs = cluster.ctl(&["get", "workload", "sums", "--no-headers"])?;
             ensure!(jobs.contains("job,succeeded") && jobs.contains("2/2"), "{jobs}");
             Ok(())
         })?;
+
         let tasks = progress(cluster)?;
         ensure!(tasks[0] == ("exited".into(), 1, 0), "the first task was run again: {tasks:?}");
         ensure!(
             tasks[1] == ("exited".into(), 2, 1),
             "the second task should have restarted once: {tasks:?}"
         );
+
         let events = cluster.ctl(&["describe", "task", "sums-1"])?;
         ensure!(events.contains("Rescheduled") && events.contains("is lost"), "{events}");
         cluster.up()?;
+
         delete(cluster, "sums")
     })
 }
@@ -74,6 +79,7 @@ fn migrated_job_keeps_its_progress() -> Result<()> {
         cluster.import("busybox")?;
         let count = "n=0; while [ $n -lt 60 ]; do n=$((n+1)); echo $n; sleep 0.1; done";
         cluster.apply(&job("count", 1, count))?;
+
         let home = cluster.wait_running("count-0")?.node;
         let target = cluster
             .node_names()
@@ -82,9 +88,11 @@ fn migrated_job_keeps_its_progress() -> Result<()> {
             .context("no second node")?;
         cluster.migrate_and_wait("count-0", &target)?;
         cluster.ctl(&["rollout", "status", "count", "--timeout", "30s"])?;
+
         let printed = cluster.ctl(&["logs", "count-0"])?;
         let expected: String = (1..=60).map(|n| format!("{n}\n")).collect();
         ensure!(printed == expected, "{printed}");
+
         let task = cluster.task("count-0")?;
         ensure!((task.node.as_str(), task.restarts) == (target.as_str(), 0), "{task:?}");
         delete(cluster, "count")
@@ -104,11 +112,13 @@ fn cron_runs_share_a_volume() -> Result<()> {
             .replace("image:", volumes)
             .replace("backoffMax: 2s", "backoffMax: 2s, mode: never");
         cluster.apply(&manifest)?;
+
         wait::until_ok("the third run to fail", WAIT_TIMEOUT, || {
             let runs = cluster.ctl(&["rollout", "history", "tick"])?;
             ensure!(runs.matches("succeeded").count() == 2 && runs.contains("| enough"), "{runs}");
             Ok(())
         })?;
+
         delete(cluster, "tick")
     })
 }
@@ -125,6 +135,7 @@ fn run_attaches_and_returns_exit_code() -> Result<()> {
         let (code, printed, stderr) =
             run(&["--rm", "-e", "A=b", "busybox:1", "sh", "-c", "echo $A; exit 3"], b"")?;
         ensure!((code, printed.as_str()) == (Some(3), "b\n"), "{code:?} {printed} {stderr}");
+
         let (code, printed, stderr) = run(&["-i", "busybox:1", "sh"], b"echo $((6*7))\n")?;
         ensure!((code, printed.as_str()) == (Some(0), "42\n"), "{code:?} {printed} {stderr}");
         let (code, _, stderr) = run(&["--rm", "busybox:1", "nothing"], b"")?;
@@ -132,6 +143,7 @@ fn run_attaches_and_returns_exit_code() -> Result<()> {
             code == Some(125) && stderr.contains("command not found in image: nothing"),
             "{code:?} {stderr}"
         );
+
         wait::until_ok("all tasks to be removed", WAIT_TIMEOUT, || {
             let left = cluster.tasks()?;
             ensure!(left.is_empty(), "{left:?}");
@@ -151,15 +163,18 @@ fn daemon_runs_on_every_node() -> Result<()> {
             &["apply", "-f", "-", "--wait", "--timeout", "30s"],
             manifest.as_bytes(),
         )?;
+
         let mut nodes: Vec<String> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
         nodes.sort();
         ensure!(nodes == cluster.node_names(), "{nodes:?}");
+
         let drained = cluster.ctl(&["drain", "node-1", "--timeout", "10s"])?;
         ensure!(
             drained.contains("no tasks to migrate") && drained.contains("drained"),
             "{drained}"
         );
         ensure!(cluster.tasks()?.len() == 3, "the drain stopped the daemon's task");
+
         Ok(())
     })
 }

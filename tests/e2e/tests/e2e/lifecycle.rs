@@ -19,6 +19,7 @@ fn workload_from_apply_to_delete() -> Result<()> {
         let manifest = shell("counter", 1, COUNTER_SCRIPT);
         cluster.apply(&manifest)?;
         cluster.wait_running("counter-0")?;
+
         let again =
             cluster.ctl_with_stdin(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes())?;
         ensure!(again.contains("unchanged"), "the second apply should change nothing: {again:?}");
@@ -27,6 +28,7 @@ fn workload_from_apply_to_delete() -> Result<()> {
         check_new_revision(cluster)?;
         cluster.ctl(&["delete", "workload", "counter", "--wait", "--timeout", "30s"])?;
         ensure!(cluster.tasks()?.is_empty(), "tasks remain after the workload was deleted");
+
         Ok(())
     })
 }
@@ -39,16 +41,20 @@ fn check_exec(cluster: &Cluster) -> Result<()> {
     let output = run(&["sh", "-c", "echo out; echo err >&2; exit 7"], b"")?;
     let seen = (output.stdout.as_slice(), output.stderr.as_slice(), output.status.code());
     ensure!(seen == (b"out\n", b"err\n", Some(7)), "{output:?}");
+
     let output = run(&["wc", "-c"], &vec![b'x'; 300_000])?;
     ensure!(String::from_utf8_lossy(&output.stdout).trim() == "300000", "{output:?}");
+
     // The command runs in the container's namespaces and root file system.
     let output = run(&["sh", "-c", "hostname; id -u; ls /proc | grep -c '^[0-9]'"], b"")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let lines: Vec<&str> = text.lines().collect();
     ensure!(lines.first() == Some(&"counter-0"), "{text:?}");
+
     let processes: u32 =
         lines.last().and_then(|n| n.parse().ok()).context("no process count in the output")?;
     ensure!(processes < 10, "the command sees {processes} processes, more than the container has");
+
     Ok(())
 }
 
@@ -63,10 +69,12 @@ fn check_scale(cluster: &Cluster) -> Result<()> {
         "--timeout",
         "30s",
     ])?;
+
     cluster.audit().context("five replicas")?;
     let nodes: std::collections::BTreeSet<_> =
         cluster.tasks()?.into_iter().map(|task| task.node).collect();
     ensure!(nodes.len() == 3, "five replicas on {nodes:?}");
+
     cluster.ctl(&[
         "scale",
         "workload",
@@ -77,6 +85,7 @@ fn check_scale(cluster: &Cluster) -> Result<()> {
         "--timeout",
         "30s",
     ])?;
+
     cluster.audit().context("two replicas")?;
     ensure!(cluster.tasks()?.len() == 2, "{:?}", cluster.tasks()?);
     Ok(())
@@ -88,6 +97,7 @@ fn check_new_revision(cluster: &Cluster) -> Result<()> {
         &["apply", "-f", "-", "--wait", "--timeout", "30s"],
         shell("counter", 2, &script).as_bytes(),
     )?;
+
     wait::until_ok("log lines from the new revision", WAIT_TIMEOUT, || {
         for task in cluster.tasks()? {
             let log = cluster.ctl(&["logs", &task.name, "--tail", "1"])?;
@@ -109,14 +119,17 @@ fn exited_containers_restart_with_backoff() -> Result<()> {
             ensure!(code == Some(3), "{task:?}");
             Ok(())
         })?;
+
         wait::until_ok("the backOff phase to be reported", WAIT_TIMEOUT, || {
             let task = cluster.task("fails-0")?;
             ensure!(task.phase == "backOff", "{task:?}");
             Ok(())
         })?;
+
         let log = cluster.ctl(&["logs", "fails-0"])?;
         ensure!(log.contains("here"), "unexpected log: {log:?}");
         check_oom_kill(cluster)?;
+
         cluster.ctl(&["delete", "workload", "fails", "hog", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
@@ -130,12 +143,14 @@ fn short_lived_containers_restart_and_can_be_deleted() -> Result<()> {
         cluster.apply(
             &brief.replace("backoff: 200ms, backoffMax: 2s", "backoff: 10ms, backoffMax: 10ms"),
         )?;
+
         wait::until_ok("every task to restart ten times", WAIT_TIMEOUT, || {
             for task in cluster.tasks()? {
                 ensure!(task.restarts >= 10, "{task:?}");
             }
             Ok(())
         })?;
+
         cluster.ctl(&["delete", "workload", "brief", "--wait", "--timeout", "15s"]).map(drop)
     })
 }

@@ -59,6 +59,7 @@ impl LogFollower {
         let stdout = child.stdout.take().context("stdout isn't piped")?;
         let seen = Arc::new(AtomicU64::new(0));
         let last = seen.clone();
+
         let reader = std::thread::spawn(move || {
             for (line, number) in BufReader::new(stdout).lines().zip(1..) {
                 let line = line?;
@@ -70,6 +71,7 @@ impl LogFollower {
             }
             Ok(())
         });
+
         Ok(LogFollower { child, seen, reader })
     }
 
@@ -94,20 +96,24 @@ fn migrations_keep_every_line_exactly_once() -> Result<()> {
         let home = cluster.wait_running("fast-0")?.node;
         let following = LogFollower::start(cluster)?;
         wait_for_more_lines(cluster)?;
+
         let others: Vec<String> =
             cluster.node_names().into_iter().filter(|node| *node != home).collect();
         for target in &others {
             cluster.migrate_and_wait("fast-0", target)?;
             wait_for_more_lines(cluster).with_context(|| format!("on {target}"))?;
         }
+
         let failing = cluster.failpoint(&home, FaultPoint::TargetRestored, FaultAction::Fail)?;
         let aborted = cluster.wait_for_migration(&cluster.migrate("fast-0", &home)?)?;
         ensure!(aborted.phase == "aborted", "{aborted:?}");
         drop(failing);
         check_stopcopy_sends_log_early(cluster, &home)?;
+
         let last = wait_for_more_lines(cluster)?;
         following.stop_at(last)?;
         check_tail(cluster)?;
+
         check_previous_log(cluster, &others[0])
     })
 }
@@ -123,6 +129,7 @@ fn check_stopcopy_sends_log_early(cluster: &Cluster, target: &str) -> Result<()>
         migration.bytes - migration.frozen_bytes > printed / 4,
         "{printed} bytes of text: {migration:?}"
     );
+
     Ok(())
 }
 
@@ -135,9 +142,11 @@ fn check_tail(cluster: &Cluster) -> Result<()> {
         .collect::<Option<_>>()
         .context(tail.clone())?;
     ensure!(lines.len() == 2000, "{} lines", lines.len());
+
     let numbers: Vec<u64> =
         lines.iter().map(|(_, number)| number.parse()).collect::<Result<_, _>>()?;
     ensure!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "{numbers:?}");
+
     // The timestamps are sorted because all nodes of a local cluster share one clock.
     ensure!(lines.is_sorted_by_key(|(time, _)| *time), "{tail}");
     Ok(())
@@ -152,6 +161,7 @@ fn check_previous_log(cluster: &Cluster, target: &str) -> Result<()> {
         ensure!(task.restarts == 1 && task.phase == "running", "{task:?}");
         Ok(())
     })?;
+
     let previous = || cluster.ctl(&["logs", "fast-0", "--previous"]);
     let before = previous()?;
     // The last line may have no number.
@@ -162,6 +172,7 @@ fn check_previous_log(cluster: &Cluster, target: &str) -> Result<()> {
     );
     cluster.migrate_and_wait("fast-0", target)?;
     ensure!(previous()? == before, "the previous log changed during migration");
+
     wait_for_more_lines(cluster).map(drop)
 }
 
@@ -177,11 +188,13 @@ fn output_survives_migration_while_init_is_redirected() -> Result<()> {
             1,
             &format!("({writer}) & exec 2>&1 >/dev/null; : >/ready; wait"),
         ))?;
+
         let source = cluster.wait_running("away-0")?.node;
         let exec = |command, path| cluster.ctl(&["exec", "away-0", "--", command, path]).map(drop);
         wait::until_ok("the redirection", WAIT_TIMEOUT, || exec("rm", "/ready"))?;
         cluster.migrate_and_wait("away-0", if source == "node-1" { "node-2" } else { "node-1" })?;
         exec("touch", "/go")?;
+
         wait::until_ok("each line on its own stream", WAIT_TIMEOUT, || {
             let log = cluster.ctl_output(&["logs", "away-0"], b"")?;
             ensure!(log.stdout == b"out\n" && log.stderr == b"err\n", "{log:?}");
@@ -199,6 +212,7 @@ fn follow_stops_when_task_exits() -> Result<()> {
         wait::until("the task's log", WAIT_TIMEOUT, || {
             cluster.ctl(&["logs", "brief-0"]).map(Some)
         })?;
+
         let followed = cluster.ctl(&["logs", "-f", "brief-0"])?;
         ensure!(followed == "one\ntwo\n", "{followed:?}");
         cluster.ctl(&["delete", "workload", "brief", "--wait", "--timeout", "30s"]).map(drop)
@@ -211,6 +225,7 @@ fn checkpoint_includes_log() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
         cluster.wait_running("counter-0")?;
+
         let log = |task: &str| cluster.ctl(&["logs", task]);
         let grows = |task: &str, least: usize| {
             wait::until(&format!("{task} to print"), WAIT_TIMEOUT, || {
@@ -219,6 +234,7 @@ fn checkpoint_includes_log() -> Result<()> {
         };
         let before = grows("counter-0", 10)?;
         cluster.ctl(&["checkpoint", "create", "counter-0", "--name", "then", "--leave-running"])?;
+
         let after = log("counter-0")?;
         cluster.ctl(&["checkpoint", "restore", "then", "--as", "copy", "--wait"])?;
         let copy = grows("copy-0", after.lines().count())?;
@@ -226,6 +242,7 @@ fn checkpoint_includes_log() -> Result<()> {
         for (line, number) in copy.lines().zip(1..) {
             ensure!(line == format!("count {number}"), "{copy:?}");
         }
+
         cluster.audit()
     })
 }

@@ -18,6 +18,7 @@ fn workload(name: &str, mebibytes: u32, fields: &str) -> String {
         "import os, time; held = os.urandom({mebibytes} << 20); print('started', flush=True); \
          time.sleep(3600)"
     );
+
     format!(
         "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, \
          update: {{minReady: 0s}}, template: {{terminationGracePeriod: 0s, containers: [{{image: \
@@ -40,6 +41,7 @@ fn every_node_reboots_and_no_client_notices() -> Result<()> {
         for image in promise::IMAGES {
             cluster.import(image)?;
         }
+
         let load = Load { websockets: 1000, transactions_per_second: 100, is_emulated: false };
         let round = || {
             let before = boot_ids(cluster)?;
@@ -49,6 +51,7 @@ fn every_node_reboots_and_no_client_notices() -> Result<()> {
                 ensure!(status.contains("Rebooting") || status.contains("Done"), "{status}");
                 Ok(())
             })?;
+
             let leader = cluster.leader()?;
             cluster.kill(&leader)?;
             cluster.ctl(&["local", "start", &leader])?;
@@ -58,12 +61,15 @@ fn every_node_reboots_and_no_client_notices() -> Result<()> {
                 "a node hasn't rebooted"
             );
             ensure!(cluster.nodes()?.iter().all(|node| !node.cordoned), "a node is still cordoned");
+
             Ok(())
         };
+
         eprintln!(
             "{}",
             promise::check(cluster, load, || (0..short_or_full(1, 3)).try_for_each(|_| round()))?
         );
+
         Ok(())
     })
 }
@@ -80,6 +86,7 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
             "{refusal:?}"
         );
         cluster.apply(&workload("stuck", 0, "migration: {mode: never, fallback: restart}"))?;
+
         let dir = cluster.dir().display();
         let before = boot_ids(cluster)?;
         let command =
@@ -94,13 +101,16 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
             "the node's output isn't shortened and escaped"
         );
         ensure!(boot_ids(cluster)? == before, "a node has rebooted after the failure");
+
         let second = cluster.ctl_refused(&["cluster", "upgrade"], b"")?;
         ensure!(second.contains("another maintenance"), "{second}");
         std::fs::write(cluster.dir().join("patch"), "")?;
         cluster.ctl(&["cluster", "maintenance", "resume", "--timeout", "90s"])?;
+
         let runs = std::fs::read_to_string(cluster.dir().join("runs"))?;
         let runs: Vec<_> = runs.lines().collect();
         ensure!(runs.len() == 3 && runs[0] == runs[1] && runs[1] != runs[2], "{runs:?}");
+
         cluster.wait_running("stuck-0").map(drop)
     })
 }
@@ -113,10 +123,12 @@ fn node_drains_itself_until_its_next_boot() -> Result<()> {
         cluster.ctl(&["cordon", "node-2"])?;
         cluster.apply(&workload("small", 0, "replicas: 5"))?;
         cluster.ctl(&["uncordon", "node-2"])?;
+
         let agent = dray_e2e::cluster::built_binary("dray-node-agent")?.display().to_string();
         let config = cluster.layout().config(cluster.member("node-1")?).display().to_string();
         cluster.ctl(&["local", "exec", "node-1", &agent, "--config", &config, "--drain"])?;
         cluster.ctl(&["local", "reboot", "node-1"])?;
+
         let tasks = cluster.tasks()?;
         ensure!(
             tasks.iter().all(|task| task.node == "node-2") && cluster.migrations()?.len() == 5,
@@ -146,6 +158,7 @@ fn campaign_late_tasks_leave_by_checkpoint_or_restart() -> Result<()> {
         ];
         cluster.apply(&manifests.join("\n---\n"))?;
         cluster.ctl(&["uncordon", "node-2"])?;
+
         wait::until_ok("the plan to have both fallbacks", WAIT_TIMEOUT, || {
             let plan = cluster.ctl(&["drain", "node-1", "--deadline", "30s", "--dry-run"])?;
             let has = |start: [&str; 2]| {
@@ -154,17 +167,20 @@ fn campaign_late_tasks_leave_by_checkpoint_or_restart() -> Result<()> {
             ensure!(has(["saved-0", "checkpoint"]) && has(["cache-0", "restart"]), "{plan}");
             Ok(())
         })?;
+
         cluster.ctl(&["drain", "node-1", "--deadline", "30s", "--timeout", "90s"])?;
         cluster.ctl(&["local", "reboot", "node-1"])?;
         for task in ["small-0", "saved-0", "cache-0"] {
             ensure!(cluster.wait_running(task)?.node == "node-2", "{task} hasn't left");
         }
+
         let restored = cluster
             .events()?
             .into_iter()
             .any(|event| event.object == "task/saved-0" && event.reason == "Restoring");
         let logs = cluster.ctl(&["logs", "saved-0"])?;
         ensure!(restored && logs.matches("started").count() <= 1, "saved-0 has restarted: {logs}");
+
         Ok(())
     })
 }

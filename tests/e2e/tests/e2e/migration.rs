@@ -49,6 +49,7 @@ impl RedisFixture {
             "aborted" => (&self.source, self.before.epoch),
             other => bail!("{} finished in unexpected phase {other}", migration.name),
         };
+
         ensure!(
             task.node == *node,
             "{} {}, but the task is on {}",
@@ -56,6 +57,7 @@ impl RedisFixture {
             migration.phase,
             task.node
         );
+
         ensure!(task.epoch == epoch, "epoch {} instead of {epoch}", task.epoch);
         ensure!(task.restarts == 0, "{} restarts", task.restarts);
         ensure!(
@@ -65,6 +67,7 @@ impl RedisFixture {
             task.ip
         );
         cluster.audit()?;
+
         self.client.wait_for_progress(WAIT_TIMEOUT)
     }
 
@@ -102,6 +105,7 @@ fn verbose_criu_logs_are_opt_in() -> Result<()> {
         ensure!(!logs.exists(), "CRIU logs were kept without being enabled");
         std::fs::create_dir(&logs)?;
         cluster.migrate_and_wait("redis-0", &scene.source)?;
+
         for (epochs, file) in [(1, "dump.log"), (2, "restore.log")] {
             let path = logs.join(format!("redis-0@{}", scene.before.epoch + epochs)).join(file);
             let log = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -111,6 +115,7 @@ fn verbose_criu_logs_are_opt_in() -> Result<()> {
                 path.display()
             );
         }
+
         scene.finish()
     })
 }
@@ -128,11 +133,14 @@ fn redis_migrates_back_and_forth_under_load() -> Result<()> {
                 "migration statistics are missing: {migration:?}"
             );
             scene.client.wait_for_progress(WAIT_TIMEOUT)?;
+
             let task = cluster.task("redis-0")?;
             ensure!(task.epoch == scene.before.epoch + epoch, "epoch {} at {target}", task.epoch);
             ensure!(task.ip == scene.before.ip && task.restarts == 0, "{task:?}");
+
             cluster.audit()?;
         }
+
         scene.finish()
     })
 }
@@ -145,11 +153,13 @@ fn leader_killed_during_migration() -> Result<()> {
             cluster.failpoint(&scene.source, FaultPoint::SourceFrozen, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
+
         let leader = cluster.leader()?;
         cluster.kill(&leader)?;
         drop(held);
         scene.check_outcome(cluster, &cluster.wait_for_migration(&name)?)?;
         cluster.up()?;
+
         scene.finish()
     })
 }
@@ -167,6 +177,7 @@ fn agent_killed_at(
     let name = cluster.migrate("redis-0", &scene.target)?;
     held.wait_reached().with_context(|| format!("{side} at {point:?}"))?;
     cluster.kill(node)?;
+
     // Remove the failpoint, so that the restarted agent doesn't pause.
     drop(held);
     cluster.up()?;
@@ -241,6 +252,7 @@ fn network_partition_during_transfer() -> Result<()> {
             cluster.failpoint(&scene.source, FaultPoint::SourceSending, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
+
         let cut = Partition::between(cluster, &scene.target, &scene.source)?;
         drop(held);
         let migration = cluster.wait_for_migration(&name)?;
@@ -254,6 +266,7 @@ fn network_partition_during_transfer() -> Result<()> {
         cluster
             .migrate_and_wait("redis-0", &scene.target)
             .context("failed to retry the migration")?;
+
         scene.finish()
     })
 }
@@ -277,9 +290,11 @@ fn failed_step_on_either_side_rolls_back() -> Result<()> {
             ensure!(migration.failure.contains("failpoint"), "{point:?}: {:?}", migration.failure);
             scene.check_outcome(cluster, &migration).with_context(|| format!("{point:?}"))?;
         }
+
         cluster
             .migrate_and_wait("redis-0", &scene.target)
             .context("failed to migrate after the injected failures")?;
+
         scene.finish()
     })
 }
@@ -296,27 +311,32 @@ fn undumpable_task_aborts_with_reason() -> Result<()> {
         cluster.apply(&shell("held", 1, UNDUMPABLE_SCRIPT))?;
         let before = cluster.wait_running("held-0")?;
         wait_for_log_progress(cluster, "held-0")?;
+
         let pids = cluster.processes_of("held-0")?;
         let target =
             cluster.node_names().into_iter().find(|node| *node != before.node).context("nodes")?;
         let migration = cluster.wait_for_migration(&cluster.migrate("held-0", &target)?)?;
         expect_phase(&migration, "aborted")?;
+
         ensure!(
             migration.failure.contains(r#""/tmp/db" with a lock or as a database"#),
             "{:?} doesn't name the file",
             migration.failure
         );
+
         let after = cluster.task("held-0")?;
         ensure!(
             after.node == before.node && after.epoch == before.epoch && after.restarts == 0,
             "{after:?}"
         );
+
         // Only the shell's PID is stable; its children are short-lived.
         let now = cluster.processes_of("held-0")?;
         let survived = |(instance, pids): (&_, &Vec<i32>)| {
             now.get(instance).is_some_and(|now| pids.iter().any(|pid| now.contains(pid)))
         };
         ensure!(pids.iter().all(survived), "the task's processes changed from {pids:?} to {now:?}");
+
         wait_for_log_progress(cluster, "held-0")
     })
 }
@@ -332,6 +352,7 @@ fn migration_waits_for_a_short_exec() -> Result<()> {
         let dry_run = ["migrate", "counter-0", "--to", &target, "--dry-run"];
         let mut command = cluster.command(&["exec", "-i", "counter-0", "--", "cat"])?;
         let mut child = command.stdin(std::process::Stdio::piped()).spawn()?;
+
         wait::until_ok("the dry run to report the exec process", WAIT_TIMEOUT, || {
             let output = cluster.ctl_output(&dry_run, b"")?;
             let text =
@@ -342,14 +363,17 @@ fn migration_waits_for_a_short_exec() -> Result<()> {
             );
             Ok(())
         })?;
+
         let migration = cluster.migrate("counter-0", &target)?;
         wait::until("the migration to wait", WAIT_TIMEOUT, || {
             Ok(cluster.events()?.into_iter().find(|event| event.reason == "MigrationWaiting"))
         })?;
+
         // Closing stdin makes `cat` exit.
         drop(child.stdin.take());
         ensure!(child.wait()?.success(), "the command was ended before its grace period");
         expect_phase(&cluster.wait_for_migration(&migration)?, "cleaned")?;
+
         wait_for_log_progress(cluster, "counter-0")
     })
 }
@@ -365,6 +389,7 @@ fn wait_for_log_progress(cluster: &Cluster, task: &str) -> Result<()> {
             .with_context(|| format!("log: {log:?}"))
     };
     let before = wait::until("the first line", WAIT_TIMEOUT, || last().map(Some))?;
+
     wait::until_ok("the log to grow", WAIT_TIMEOUT, || {
         let now = last()?;
         ensure!(now > before, "{now} after {before}");
@@ -393,6 +418,7 @@ fn cow_memory_over_limit_blocks_migration() -> Result<()> {
             );
             Ok(())
         })?;
+
         let target = cluster.node_names().into_iter().find(|node| *node != before.node);
         let name = cluster.migrate("forks-0", &target.context("no second node")?)?;
         let migration = cluster.wait_for_migration(&name)?;
@@ -400,6 +426,7 @@ fn cow_memory_over_limit_blocks_migration() -> Result<()> {
             migration.phase == "aborted" && migration.failure.contains("exceeding its limit"),
             "{migration:?}"
         );
+
         let after = cluster.wait_running("forks-0")?;
         ensure!(after.node == before.node && after.restarts == 0, "{before:?} became {after:?}");
         Ok(())

@@ -62,6 +62,7 @@ impl<'a> Prometheus<'a> {
             .replace("192.0.2.", "10.77.0.")
             .replace("15s", "1s")
             .replace("{ url:", "{ refresh_interval: 2s, url:");
+
         let rules = fs::read_to_string(shipped.join("alerts.yml"))?
             .replace(":15s]", ":1s]")
             .replace("[2m", "[5s");
@@ -69,6 +70,7 @@ impl<'a> Prometheus<'a> {
         fs::write(dir.path().join("prometheus.yml"), config)?;
         fs::write(dir.path().join("alerts.yml"), rules.join("\n"))?;
         cluster.ctl(&["user", "add", "prometheus", "--role", "metrics", "--allow-certificate"])?;
+
         let certificate = dir.path().join("dray").display().to_string();
         cluster.ctl(&["cluster", "certificate", "--user", "prometheus", "--dir", &certificate])?;
         let mut command = on(cluster, "node-1", "prometheus")?;
@@ -77,6 +79,7 @@ impl<'a> Prometheus<'a> {
             .arg(dir.path().join("prometheus.yml"))
             .arg("--storage.tsdb.path")
             .arg(dir.path());
+
         command.args(["--web.listen-address", "127.0.0.1:9090", "--log.level", "error"]);
         Ok(Prometheus {
             cluster,
@@ -93,6 +96,7 @@ impl<'a> Prometheus<'a> {
             "http://127.0.0.1:9090/api/v1/query",
             "--data-urlencode",
         ]);
+
         let mut response: Value =
             serde_json::from_str(&output(curl.arg(format!("query={query}")))?)?;
         Ok(serde_json::from_value(response["data"]["result"].take())?)
@@ -132,11 +136,13 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&shell("shop", 1, EXPORTER).replace("resources:", extra))?;
         prometheus.wait_for(r#"count(up == 1) == 7 and on () orders_total{pod="shop-0"} == 7"#)?;
+
         for node in ["node-3", "node-2", "node-3"] {
             if cluster.task("shop-0")?.node != node {
                 cluster.migrate_and_wait("shop-0", node)?;
             }
         }
+
         let dashboard: Value = serde_json::from_slice(&fs::read(
             repository().join("deploy/monitoring/dashboard.json"),
         )?)?;
@@ -150,6 +156,7 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
                     .replace(":15s]", ":1s]"),
             )?;
         }
+
         prometheus.wait_for("count(count_over_time(orders_total[5m])) == 1")?;
         prometheus.wait_for_alerts("")?;
 
@@ -160,6 +167,7 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
                 cluster.failpoint("node-3", FaultPoint::SourceDumping, FaultAction::Fail)?;
             cluster.wait_for_migration(&cluster.migrate("shop-0", "node-2")?)?;
         }
+
         let broken =
             "DrayTaskCrashLooping DrayTaskPending DrayWorkloadNotReady DrayMigrationsFailing";
         prometheus.wait_for_alerts(broken)?;
@@ -172,6 +180,7 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         prometheus.wait_for(r#"dray_migrations_total{trigger="user", result="failed"} == 3"#)?;
         cluster.kill("node-3")?;
         prometheus.wait_for(r#"ALERTS{alertname="DrayNodeLost", node="node-3"}"#)?;
+
         // The task has stopped writing, so its replica falls no further behind.
         prometheus.wait_for(
             "changes(dray_volume_replica_lag_seconds[8s]) == 0 and \
@@ -180,6 +189,7 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         cluster.kill(&cluster.leader_after(&leader)?)?;
         prometheus.wait_for_alerts("DraySchedulerDown DrayNoLeader DrayTaskCrashLooping")?;
         cluster.up()?;
+
         cluster.ctl(&["delete", "workload", "crash", "large"]).map(drop)
     })
 }
@@ -191,11 +201,13 @@ fn rules_pass_their_tests_and_have_runbooks() -> Result<()> {
     let rules = fs::read_to_string(dir.join("alerts.yml"))?;
     let tests = fs::read_to_string(dir.join("alerts.test.yml"))?;
     let runbooks = fs::read_to_string(repository().join("docs/alerts.md"))?;
+
     for name in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         let is_linked = rules.contains(&format!("alerts.md#{}\n", name.to_lowercase()));
         ensure!(is_linked && runbooks.contains(&format!("## {name}\n")), "{name} has no runbook");
         ensure!(tests.contains(&format!("alertname: {name}\n")), "{name} has no test");
     }
+
     Ok(())
 }
 
@@ -209,12 +221,14 @@ fn prometheus_keeps_a_nodes_own_metrics_and_none_that_a_node_could_forge() -> Re
     let (of_schedulers, of_nodes) =
         reference.split_once("\n## Nodes").context("no metrics of nodes")?;
     let rows = of_schedulers.lines().chain(of_nodes.lines());
+
     for name in rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()) {
         ensure!(
             kept.is_match(name) == of_nodes.contains(&format!("| `{name}`")),
             "{name} is misfiltered"
         );
     }
+
     Ok(())
 }
 
@@ -227,12 +241,14 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
         cluster.apply(
             &shell("busy", 1, "while usleep 20000; do :; done").replace("    restart:", sidecar),
         )?;
+
         let mut node = cluster.wait_running("busy-0")?.node;
         let read = |node: &str| {
             let mut all = samples(&cluster.scrape(node, &token)?);
             all.retain(|series, _| {
                 series.contains("_total{") || series.starts_with("container_start")
             });
+
             // The ID tells the task's stays on a node apart.
             let id = format!("@{}", cluster.task("busy-0")?.epoch);
             ensure!(
@@ -244,16 +260,19 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
                 .map(|(series, value)| (series.replace(&id, ""), value))
                 .collect::<BTreeMap<_, _>>())
         };
+
         for _ in 0..short_or_full(3, 50) {
             let other = if node == "node-1" { "node-2" } else { "node-1" };
             let before = read(&node)?;
             cluster.migrate_and_wait("busy-0", other)?;
+
             let after = read(other)?;
             ensure!(read(&node)?.is_empty(), "the source still exports the task");
             ensure!(
                 before.keys().eq(after.keys()) && before.len() > 10,
                 "the series differ: {before:?} {after:?}"
             );
+
             for (series, value) in before {
                 let is_right = if series.contains("_total{") {
                     after[&series] >= value
@@ -262,14 +281,17 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
                 };
                 ensure!(is_right, "{series} went from {value} to {}", after[&series]);
             }
+
             node = other.into();
         }
+
         let all = check_metrics(cluster, &token)?;
         ensure!(
             all.contains("dray_migration_freeze_seconds_count ")
                 && !all.contains("freeze_seconds_count 0"),
             "{all}"
         );
+
         check_user_actions(cluster, &node, &token)?;
         // A checkpoint's counters are from the past, which a rate would take for a reset and a
         // leap.
@@ -280,6 +302,7 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
                 || (series.starts_with("dray_workload_replicas_desired") && *value > 0.0)
         };
         ensure!(!stopped.iter().any(is_wanted), "a stopped task counts as missing");
+
         let stopped_s = (dray_e2e::client::now_us() / 1_000_000) as f64;
         cluster.ctl(&["checkpoint", "restore", "saved"])?;
         let restored = read(&cluster.wait_running("busy-0")?.node)?;
@@ -288,6 +311,7 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
             started.is_some_and(|(_, at_s)| *at_s >= stopped_s - 1.0),
             "{started:?} is from the checkpoint"
         );
+
         cluster.ctl(&["delete", "workload", "busy"]).map(drop)
     })
 }
@@ -305,6 +329,7 @@ fn check_user_actions(cluster: &Cluster, node: &str, token: &str) -> Result<()> 
     cluster.ctl(&["cancel", &migration])?;
     drop(held);
     cluster.ctl(&["pause", "busy-0"])?;
+
     let all = samples(&cluster.scrape(SCHEDULER, token)?);
     let value = |prefix: &str| {
         all.iter().find(|(series, _)| series.starts_with(prefix)).map(|(_, value)| *value)
@@ -314,6 +339,7 @@ fn check_user_actions(cluster: &Cluster, node: &str, token: &str) -> Result<()> 
         value("dray_task_migration_failures").is_none()
             && value("dray_task_migratable") == Some(0.0)
     );
+
     cluster.ctl(&["unpause", "busy-0"]).map(drop)
 }
 
@@ -332,6 +358,7 @@ fn check_metrics(cluster: &Cluster, token: &str) -> Result<String> {
         tables += &format!("\n## {title}\n\n| Metric | Meaning |\n| --- | --- |\n");
         tables.extend(helps.iter().map(|(name, help)| format!("| `{name}` | {help} |\n")));
     }
+
     let path = repository().join("docs/metrics.md");
     let old = fs::read_to_string(&path)?;
     let new = old.split("\n## ").next().unwrap_or_default().to_owned() + &tables;
@@ -340,6 +367,7 @@ fn check_metrics(cluster: &Cluster, token: &str) -> Result<String> {
     } else {
         ensure!(old == new, "docs/metrics.md is out of date; run this test with UPDATE_DOCS=1");
     }
+
     Ok(scheduler)
 }
 
@@ -355,18 +383,21 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
             ensure!(error.contains(&format!("error: {code}")), "{daemon}: {error}");
             Ok(())
         };
+
         for daemon in [SCHEDULER, "node-1"] {
             cluster.scrape(daemon, &all)?;
             for (token, code) in [("", 401), ("x", 401), (&format!("{all}0"), 401), (&one, 403)] {
                 refused(daemon, token, code)?;
             }
         }
+
         check_strangers_take_turns(|| refused("node-1", "x", 401))?;
         cluster.import("busybox")?;
         cluster.apply(&shell("idle", 2, "exec sleep 999"))?;
         for task in ["idle-0", "idle-1"] {
             cluster.wait_running(task).map(drop)?;
         }
+
         cluster.ctl(&["pause", "idle-0"])?;
         let exports = |count| {
             let text = cluster.scrape("node-1", &all)?;
@@ -376,6 +407,7 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
         exports(2)?;
         cluster.kill(SCHEDULER)?;
         refused("node-1", &one, 503)?;
+
         // Without a leader, a node can't know whether a frozen container has migrated.
         wait::until_ok("the frozen container's series to end", WAIT_TIMEOUT, || exports(1))?;
         // The node checks a token again after half a minute.
@@ -383,10 +415,12 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
         cluster.scrape("node-1", &all)?;
         cluster.up()?;
         ensure!(!cluster.log("node-1")?.contains(&all), "the token was logged");
+
         if short_or_full(false, true) {
             cluster.ctl(&["user", "delete", "all"])?;
             wait::until_ok("the revocation", WAIT_TIMEOUT, || refused("node-1", &all, 401))?;
         }
+
         cluster.ctl(&["delete", "workload", "idle"]).map(drop)
     })
 }
@@ -420,6 +454,7 @@ fn logs_of_tasks_and_daemons_reach_journald() -> Result<()> {
             ]);
             anyhow::Ok(command)
         };
+
         // A local node has its own /run.
         let start = "mkdir -p /run/systemd/journald.conf.d /run/log/journal
             printf '[Journal]\\nStorage=volatile\\nReadKMsg=no\\nAudit=\\n' >/run/systemd/journald.conf.d/test.conf
@@ -428,6 +463,7 @@ fn logs_of_tasks_and_daemons_reach_journald() -> Result<()> {
         wait::until_ok("journald", WAIT_TIMEOUT, || {
             output(&mut inside("test -S /run/systemd/journal/socket")?).map(drop)
         })?;
+
         let find = |fields: &str| {
             wait::until(fields, WAIT_TIMEOUT, || {
                 let found = output(&mut inside(&format!(
@@ -436,17 +472,20 @@ fn logs_of_tasks_and_daemons_reach_journald() -> Result<()> {
                 Ok(found.lines().next().map(serde_json::from_str::<Value>).transpose()?)
             })
         };
+
         cluster.import("busybox")?;
         cluster.apply(&shell(
             "shop",
             1,
             "echo DRAY_TASK=other >&2; while echo tick; do usleep 100000; done",
         ))?;
+
         let record = find("DRAY_TASK=shop-0 PRIORITY=3")?;
         ensure!(
             record["MESSAGE"] == "DRAY_TASK=other" && record["IMAGE_NAME"] == "busybox:1",
             "{record}"
         );
+
         let agent = built_binary("dray-node-agent")?;
         inside(&format!("DRAY_LOG=journald {} --config /missing", agent.display()))?.status()?;
         ensure!(
@@ -463,6 +502,7 @@ fn logs_of_tasks_and_daemons_reach_journald() -> Result<()> {
         );
         drop(journald);
         ensure!(cluster.task("shop-0")?.restarts == 0);
+
         Ok(())
     })
 }

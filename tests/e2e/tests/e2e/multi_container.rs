@@ -77,10 +77,12 @@ fn wait_for_log_progress(cluster: &Cluster, task: &str, container: &str) -> Resu
             WAIT_TIMEOUT,
             || Ok(Some(log()?).filter(|now| *now != before)),
         )?;
+
     ensure!(
         now.lines().zip(1..).all(|(line, number)| line.ends_with(&format!(" {number}"))),
         "{now}"
     );
+
     Ok(())
 }
 
@@ -92,6 +94,7 @@ fn migrate_with_crash(cluster: &Cluster, task: &str, point: FaultPoint) -> Resul
     let failpoint = cluster.failpoint(node, point, FaultAction::Pause)?;
     let migration = cluster.migrate_with(task, &target, &["--engine=criu"])?;
     failpoint.wait_reached()?;
+
     let on_source =
         cluster.processes_of(task)?.into_iter().filter(|((node, _), _)| *node == source);
     ensure!(
@@ -101,6 +104,7 @@ fn migrate_with_crash(cluster: &Cluster, task: &str, point: FaultPoint) -> Resul
     cluster.kill(node)?;
     drop(failpoint);
     cluster.up()?;
+
     Ok(cluster.wait_for_migration(&migration)?.phase)
 }
 
@@ -116,12 +120,14 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
             "never",
             json!({"containers": [script("main", CLIENT_SCRIPT, json!({}))]}),
         )?;
+
         let client_has = |text: &str| {
             wait::until(text, WAIT_TIMEOUT, || {
                 Ok(Some(cluster.ctl(&["logs", "client-0"])?).filter(|log| log.contains(text)))
             })
         };
         client_has("200 OK")?;
+
         let moved = cluster.migrate_and_wait("site-0", &source_and_target(cluster, "site-0")?.1)?;
         println!("frozen for {} ms", moved.freeze_us / 1000);
         for (point, phase) in
@@ -134,9 +140,11 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
             );
             wait_for_log_progress(cluster, "site-0", "writer")?;
         }
+
         wait::until("the client to stop", WAIT_TIMEOUT, || {
             exec(cluster, "client-0", "main", "touch /tmp/stop").map(Some)
         })?;
+
         let client_log = client_has("Active connections")?;
         let pages: Vec<u32> = client_log.lines().filter_map(|line| line.parse().ok()).collect();
         ensure!(pages.is_sorted() && pages.first() < pages.last(), "{client_log}");
@@ -147,16 +155,19 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
             "site-0",
             &json!([["setup", false, 0], ["nginx", true, null], ["writer", true, null]]),
         )?;
+
         ensure!(cluster.ctl(&["logs", "site-0", "-c", "setup"])? == "the first page is there\n");
         ensure!(cluster.ctl(&["describe", "task", "site-0"])?.contains("setup (init)"));
         let unknown = cluster.ctl_refused(&["logs", "site-0", "-c", "nope"], b"")?;
         ensure!(unknown.contains("choose one of: setup, nginx, writer"), "{unknown}");
+
         exec(
             cluster,
             "site-0",
             "writer",
             "wget -q -O - http://127.0.0.1/ && ! pidof nginx && ! test -e /etc/nginx",
         )?;
+
         for (container, mib) in [("nginx", 128), ("writer", 32)] {
             let limit =
                 "cd /sys/fs/cgroup; cat memory.max 2>/dev/null || cat memory/memory.limit_in_bytes";
@@ -187,20 +198,24 @@ fn shared_pid_namespace_and_full_connection_migrate() -> Result<()> {
                      block $n; sleep 0.1; done";
         let sends = "(sleep 9999 &); until netstat -ltn | grep -q 7000; do sleep 0.1; done; \
             while n=$((n + 1)); printf %65536d $n; do :; done | nc 127.0.0.1 7000; exit 8";
+
         let containers = [
             script("sender", sends, json!({})),
             script("reader", reads, json!({})),
             script("once", "echo done", json!({})),
         ];
+
         apply(
             cluster,
             "pair",
             "never",
             json!({"shareProcessNamespace": true, "containers": containers}),
         )?;
+
         let running = json!([["sender", true, null], ["reader", true, null], ["once", false, 0]]);
         wait_for_containers(cluster, "pair-0", &running)?;
         wait_for_log_progress(cluster, "pair-0", "reader")?;
+
         let processes = exec(cluster, "pair-0", "sender", "pidof nc")?;
         ensure!(processes.split(' ').count() == 2, "{processes}");
         for (number, mode) in (1..).zip(["auto", "postcopy", "stopcopy"]) {
@@ -210,6 +225,7 @@ fn shared_pid_namespace_and_full_connection_migrate() -> Result<()> {
             wait_for_log_progress(cluster, "pair-0", "reader")?;
             ensure!(exec(cluster, "pair-0", "reader", "pidof nc")? == processes, "after {mode}");
         }
+
         // Check the connection directly: the reader wouldn't notice a reset until it has drained
         // its buffer.
         ensure!(exec(cluster, "pair-0", "reader", "netstat -tn | grep -c ESTABLISHED")? == "2");
@@ -229,6 +245,7 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
                 Ok(Some(task))
             })
         };
+
         let waits = script("main", "sleep 9999", json!({}));
         apply(
             cluster,
@@ -236,12 +253,14 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
             "never",
             json!({"initContainers": [script("setup", "exit 3", json!({}))], "containers": [waits]}),
         )?;
+
         apply(
             cluster,
             "late",
             "never",
             json!({"containers": [waits, script("side", "exit 4", json!({}))]}),
         )?;
+
         apply(
             cluster,
             "done",
@@ -260,12 +279,14 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
             json!({"name": "main", "image": "busybox:1", "command": ["/tools/run"], "volumes": volumes}),
             script("side", side, json!({"healthcheck": health, "volumes": volumes})),
         ];
+
         apply(
             cluster,
             "duo",
             "always",
             json!({"initContainers": [setup], "containers": containers}),
         )?;
+
         let task = wait_for_status("duo-0", "running", "container side: readiness: `test")?;
         cluster.restart(&task.node)?;
         wait::until_ok("the task to be ready", WAIT_TIMEOUT, || {
@@ -273,15 +294,18 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
             ensure!(cluster.task("duo-0")?.ready);
             Ok(())
         })?;
+
         let refused = cluster
             .wait_for_migration(
                 &cluster.migrate("duo-0", &source_and_target(cluster, "duo-0")?.1)?,
             )?
             .failure;
+
         ensure!(
             refused.contains("two containers share the open pipe or deleted file /tools/pipe"),
             "{refused}"
         );
+
         // The exec command may be killed together with its container, so ignore its status.
         cluster.ctl_output(&["exec", "-c", "side", "duo-0", "touch", "/tmp/end"], b"")?;
         wait_for_containers(
@@ -289,6 +313,7 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
             "duo-0",
             &json!([["setup", false, 0], ["main", true, null], ["side", true, 5]]),
         )?;
+
         ensure!(cluster.ctl(&["logs", "duo-0", "-c", "side", "--previous"])? == "bye\n");
 
         for (task, message, code) in [
@@ -304,6 +329,7 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
             );
             ensure!(cluster.processes_of(task)?.is_empty(), "{task} still has processes");
         }
+
         ["early", "late", "done", "duo"]
             .iter()
             .try_for_each(|name| cluster.ctl(&["delete", "workload", name]).map(drop))
@@ -320,6 +346,7 @@ fn main_container_waits_for_its_dependency() -> Result<()> {
             "wget -qO- http://localhost/etc/hostname",
             json!({"dependsOn": ["side"]}),
         );
+
         for (name, side, code) in
             [("slow", "sleep 2; exec httpd -f -h /", 0), ("broken", "exit 7", 7)]
         {
@@ -329,12 +356,15 @@ fn main_container_waits_for_its_dependency() -> Result<()> {
                 "never",
                 json!({"containers": [calls, script("side", side, awaited.clone())]}),
             )?;
+
             let exit = wait::until("the task to exit", WAIT_TIMEOUT, || {
                 Ok(cluster.task(&format!("{name}-0"))?.last_exit)
             })?;
             ensure!(exit.code == code, "{name} exited with {exit:?}");
+
             cluster.ctl(&["delete", "workload", name])?;
         }
+
         Ok(())
     })
 }
@@ -351,6 +381,7 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
             );
             let live = json!({"exec": {"command": ["test", "!", "-e", "/tmp/sick"]}, "interval": "1s", "timeout": "1s", "failureThreshold": 3});
             let volumes = json!([{"name": "v", "mountPath": "/v", "size": "16Mi"}]);
+
             script(
                 name,
                 &run,
@@ -361,12 +392,14 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
                 },
             )
         };
+
         apply(
             cluster,
             "app",
             "always",
             json!({"containers": [serves("web", 80), serves("worker", 81)]}),
         )?;
+
         let mut expected = vec!["web", "worker"];
         let mut restarts = |how: Option<(&str, &str)>, lines: &[&'static str]| {
             if let Some((container, file)) = how {
@@ -377,6 +410,7 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
                 })?;
                 cluster.ctl_output(&["exec", "-c", container, "app-0", "touch", file], b"")?;
             }
+
             expected.extend(lines);
             expected.sort_unstable();
             wait::until_ok("the restart", WAIT_TIMEOUT, || {
@@ -391,12 +425,14 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
             })
         };
         restarts(None, &[])?;
+
         for _ in 0..2 {
             restarts(Some(("worker", "/tmp/end")), &["worker"])?;
             restarts(Some(("web", "/tmp/end")), &["web"])?;
             cluster.migrate_and_wait("app-0", &source_and_target(cluster, "app-0")?.1)?;
             restarts(None, &[])?;
         }
+
         cluster.restart(&cluster.task("app-0")?.node)?;
         restarts(Some(("worker", "/tmp/sick")), &["worker stops", "worker"])?;
         ensure!(cluster.task("app-0")?.restarts == 5, "{:?}", cluster.task("app-0")?);
@@ -407,6 +443,7 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
         let refused =
             cluster.ctl_refused(&["apply", "-f", "-", "--wait"], broken.to_string().as_bytes())?;
         ensure!(refused.contains("container worker exited with code 6"), "{refused}");
+
         cluster.ctl(&["delete", "workload", "app"]).map(drop)
     })
 }
@@ -425,6 +462,7 @@ fn task_migrates_while_sidecar_is_in_backoff() -> Result<()> {
             &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "loop"}, "spec": spec})
                 .to_string(),
         )?;
+
         let waits = |restarts| {
             wait::until_ok("the backoff", WAIT_TIMEOUT, || {
                 let task = cluster.task("loop-0")?;
@@ -439,6 +477,7 @@ fn task_migrates_while_sidecar_is_in_backoff() -> Result<()> {
         waits(cluster.task("loop-0")?.restarts + 1)?;
         wait_for_log_progress(cluster, "loop-0", "main")?;
         ensure!(cluster.ctl(&["logs", "loop-0", "-c", "side", "--previous"])? == "started\n");
+
         cluster.ctl(&["delete", "workload", "loop"]).map(drop)
     })
 }
@@ -453,6 +492,7 @@ fn sidecar_is_watched_while_main_container_is_in_backoff() -> Result<()> {
             "until [ -e /v/side ]; do sleep 0.1; done; touch /v/main; exit 5",
             volumes.clone(),
         );
+
         let side = script(
             "side",
             "touch /v/side; until [ -e /v/main ]; do sleep 0.1; done; sleep 2; exit 6",
@@ -464,6 +504,7 @@ fn sidecar_is_watched_while_main_container_is_in_backoff() -> Result<()> {
             &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "both"}, "spec": spec})
                 .to_string(),
         )?;
+
         wait::until_ok("both containers to exit", WAIT_TIMEOUT, || {
             let task: Value =
                 serde_json::from_str(&cluster.ctl(&["get", "task", "both-0", "-o", "json"])?)?;
@@ -474,6 +515,7 @@ fn sidecar_is_watched_while_main_container_is_in_backoff() -> Result<()> {
             );
             Ok(())
         })?;
+
         cluster.ctl(&["delete", "workload", "both"]).map(drop)
     })
 }

@@ -53,6 +53,7 @@ fn namespaces_keep_equal_names_apart() -> Result<()> {
             &manifest("db", "x", "db"),
             "namespace shop not found",
         )?;
+
         cluster.ctl(&["namespace", "create", "shop", "--cpu", "200m"])?;
         cluster.ctl(&["namespace", "create", &far])?;
         let admitted = format!("db, namespace/{far}");
@@ -65,21 +66,25 @@ fn namespaces_keep_equal_names_apart() -> Result<()> {
                 text.as_bytes(),
             )?;
         }
+
         let stranger = format!("{long}-0.{far}");
         for task in ["db-0", "db-0.shop", &stranger] {
             cluster.wait_running(task)?;
         }
+
         names_resolve(cluster, &stranger)?;
         for task in ["db-0.shop", &stranger] {
             let target = if cluster.task(task)?.node == "node-1" { "node-2" } else { "node-1" };
             cluster.migrate_and_wait(task, target)?;
         }
+
         cluster.restart("node-1")?;
         names_resolve(cluster, &stranger)?;
         commands_stay_in_their_namespace(cluster)?;
         nothing_crosses(cluster)?;
         volume_is_copied_within_the_quota(cluster)?;
         deletion_keeps_data(cluster)?;
+
         // The audit doesn't expect sidecars.
         cluster.ctl(&["delete", "db", &format!("{long}.{far}")]).map(drop)
     })
@@ -125,6 +130,7 @@ fn names_resolve(cluster: &Cluster, stranger: &str) -> Result<()> {
             Ok(())
         })?;
     }
+
     Ok(())
 }
 
@@ -140,6 +146,7 @@ fn commands_stay_in_their_namespace(cluster: &Cluster) -> Result<()> {
         "hostname; hostname -f; cat /etc/owner/name",
     ])?;
     ensure!(names == "db-0\ndb-0.shop\nshop", "{names:?}");
+
     let own = [
         "-n",
         "shop",
@@ -152,10 +159,12 @@ fn commands_stay_in_their_namespace(cluster: &Cluster) -> Result<()> {
         "-c",
         "hostname; hostname -f",
     ];
+
     ensure!(
         cluster.ctl(&own)? == "mail.example.com\n".repeat(2),
         "`hostname` didn't survive the migration"
     );
+
     for kind in ["all", "volumes", "secrets", "migrations", "events"] {
         let listed = cluster.ctl(&["get", kind])?;
         ensure!(
@@ -163,16 +172,19 @@ fn commands_stay_in_their_namespace(cluster: &Cluster) -> Result<()> {
             "`get {kind}` shows a namespace:\n{listed}"
         );
     }
+
     let all = cluster.ctl(&["get", "tasks", "-A"])?;
     ensure!(all.starts_with("NAMESPACE") && all.lines().count() == 4, "{all}");
     let names = cluster.ctl(&["get", "workloads", "-A", "-o", "name"])?;
     ensure!(names.starts_with("workload/db.default\nworkload/db.shop\n"), "{names}");
+
     refused(
         cluster,
         &["-n", "shop", "volume", "restore", "db-0.default", "-r", "/none"],
         "",
         "--as db-0",
     )?;
+
     let live = cluster.ctl(&["-n", "shop", "get", "workload", "db", "-o", "yaml"])?;
     let applied = cluster.ctl_with_stdin(&["apply", "-f", "-"], live.as_bytes())?;
     ensure!(applied.contains("unchanged"), "{applied}");
@@ -190,12 +202,14 @@ fn nothing_crosses(cluster: &Cluster) -> Result<()> {
             .replace("secret: owner", &format!("secret: {spelling}"));
         refused(cluster, &["apply", "-f", "-"], &text, "own namespace")?;
     }
+
     refused(
         cluster,
         &["volume", "attach", "db-0.shop/data", "thief-0/data"],
         "",
         "not in the namespace shop",
     )?;
+
     cluster.ctl(&[
         "-n",
         "shop",
@@ -206,6 +220,7 @@ fn nothing_crosses(cluster: &Cluster) -> Result<()> {
         "saved",
         "--leave-running",
     ])?;
+
     refused(
         cluster,
         &["checkpoint", "restore", "saved.shop", "--as", "thief.default"],
@@ -219,6 +234,7 @@ fn volume_is_copied_within_the_quota(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["-n", "shop", "volume", "export", "db-0", "-o", &file])?;
     cluster.ctl(&["namespace", "create", "staging", "--disk", "20Mi"])?;
     cluster.ctl(&["-n", "staging", "volume", "import", "db-0", "-i", &file])?;
+
     // The final audit finds the directory if the refused upload stays on its node.
     refused(
         cluster,
@@ -235,6 +251,7 @@ fn deletion_keeps_data(cluster: &Cluster) -> Result<()> {
         "",
         "volume/db-0.shop/data, checkpoint/saved.shop",
     )?;
+
     cluster.ctl(&["-n", "shop", "delete", "checkpoint", "saved"])?;
     cluster.ctl(&["-n", "shop", "delete", "db", "--volumes"])?;
     cluster.ctl(&[
@@ -251,10 +268,12 @@ fn deletion_keeps_data(cluster: &Cluster) -> Result<()> {
         "-c",
         "trap exit TERM; sleep 999 & wait",
     ])?;
+
     cluster.ctl(&["delete", "namespace", "shop"])?;
     let left = cluster.ctl(&["get", "secrets", "-A", "-o", "json"])?
         + &cluster.ctl(&["get", "namespaces"])?;
     ensure!(!left.contains("shop"), "{left}");
+
     let page = cluster.ctl(&["exec", "db-0", "--", "cat", "/data/index.html"])?;
     ensure!(page == "default", "the default namespace's task was disturbed: {page:?}");
     Ok(())

@@ -77,10 +77,12 @@ fn all_connection_kinds_survive_migration() -> Result<()> {
             &["serve", "7000"],
             "ports: [{port: 7000, publish: 7000}]",
         ))?;
+
         let mut server = spawn_external(cluster, &["serve", "9000"])?;
         let result = check_all_connection_kinds(cluster);
         server.kill()?;
         server.wait()?;
+
         result
     })
 }
@@ -96,12 +98,14 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
     let scale = [connections, seconds].map(|number| number.to_string());
     cluster.apply(&talk_command("inside", &call_args("echo:7000", &scale), ""))?;
     cluster.apply(&talk_command("outgoing", &call_args("10.77.0.200:9000", &scale), ""))?;
+
     let dial = |node: &str| {
         spawn_external(
             cluster,
             &call_args(&format!("{}:7000", cluster.member(node)?.underlay()), &scale),
         )
     };
+
     let nodes = cluster.node_names();
     let other = nodes.iter().find(|node| **node != home).context("no second node")?;
     for node in [&home, other] {
@@ -110,6 +114,7 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
             wait_for_success(spawn_external(cluster, &["call", &to, "--seconds", "0"])?)
         })?;
     }
+
     let mut direct = dial(&home)?;
     let mut forwarded = dial(other)?;
     for task in ["inside-0", "outgoing-0"] {
@@ -117,6 +122,7 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
             .wait_running(task)
             .with_context(|| cluster.ctl(&["logs", task]).unwrap_or_default())?;
     }
+
     for _ in 0..migrations {
         for task in ["echo-0", "inside-0", "outgoing-0"] {
             let here = cluster.task(task)?.node;
@@ -127,10 +133,12 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
             cluster.migrate_and_wait(task, &nodes[(at + 1) % nodes.len()])?;
         }
     }
+
     let was_long_enough = direct.try_wait()?.is_none() && forwarded.try_wait()?.is_none();
     wait_for_report("external, via the task's node", direct)?;
     wait_for_report("external, via another node", forwarded)?;
     ensure!(was_long_enough, "the clients finished before the migrations did");
+
     for task in ["inside-0", "outgoing-0"] {
         let log =
             wait::until(&format!("{task} to print its report"), Duration::from_secs(90), || {
@@ -138,6 +146,7 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
             })?;
         check_report(task, &log)?;
     }
+
     cluster.ctl(&["delete", "inside", "outgoing", "--wait"])?;
     Ok(())
 }
@@ -157,6 +166,7 @@ fn new_connections_always_reach_a_ready_task() -> Result<()> {
             )
         };
         cluster.apply(&echo(2))?;
+
         let home = cluster.wait_running("echo-0")?.node;
         cluster.wait_running("echo-1")?;
         let ports = cluster.node_names().into_iter().map(|node| {
@@ -167,24 +177,29 @@ fn new_connections_always_reach_a_ready_task() -> Result<()> {
             Ok((node, spawn_external(cluster, &["call", &to, "--seconds", "40", "--reconnect"])?))
         });
         let ports = ports.collect::<Result<Vec<_>>>()?;
+
         cluster.apply(&talk_command(
             "inside",
             &["call", "echo:7000", "--seconds", "40", "--reconnect"],
             "",
         ))?;
+
         cluster.wait_running("inside-0")?;
         let nodes = cluster.node_names();
         for node in nodes.iter().filter(|node| **node != home).chain([&home]) {
             cluster.migrate_and_wait("echo-0", node)?;
         }
+
         for replicas in [3, 1, 2] {
             cluster.ctl(&["scale", "echo", "--replicas", &replicas.to_string(), "--wait"])?;
         }
+
         cluster.ctl(&["restart", "echo", "--wait"])?;
         let was_long_enough = cluster.ctl(&["logs", "inside-0"])?.is_empty();
         for (node, client) in ports {
             wait_for_report(&format!("new connections from outside to {node}"), client)?;
         }
+
         let log = wait::until("inside-0 to print its report", WAIT_TIMEOUT, || {
             Ok(Some(cluster.ctl(&["logs", "inside-0"])?).filter(|log| log.contains('}')))
         })?;
@@ -193,6 +208,7 @@ fn new_connections_always_reach_a_ready_task() -> Result<()> {
             was_long_enough,
             "the clients finished before the migrations, scaling and restart did"
         );
+
         cluster.ctl(&["delete", "inside", "--wait"]).map(drop)
     })
 }
@@ -219,6 +235,7 @@ fn dns_and_low_ports_work_without_privileges() -> Result<()> {
         let server = shell("shop", 2, WEB_SERVER_SCRIPT)
             .replace("image: busybox:1", "image: busybox:1\n        user: '65534'");
         cluster.apply(&server)?;
+
         // The client sends requests continuously, including while agents restart.
         cluster.apply(&shell(
             "cli",
@@ -228,15 +245,18 @@ fn dns_and_low_ports_work_without_privileges() -> Result<()> {
         for task in ["shop-0", "shop-1", "cli-0"] {
             cluster.wait_running(task)?;
         }
+
         wait::until_ok("both servers to receive requests", WAIT_TIMEOUT, || {
             let log = cluster.ctl(&["logs", "cli-0"])?;
             ensure!(log.contains("shop-0") && log.contains("shop-1"), "{log}");
             Ok(())
         })?;
+
         for (name, answer) in [("shop-0", "shop-0"), ("shop-1", "shop-1"), ("nothing", "nobody")] {
             let log = http_get(cluster, "cli-0", name)?;
             ensure!(log == answer, "{name}: {log}");
         }
+
         let capabilities = shell_in(cluster, "cli-0", "grep CapEff /proc/self/status")?;
         let bits = u64::from_str_radix(
             capabilities.split_whitespace().last().context("no capability mask")?,
@@ -256,6 +276,7 @@ fn dns_and_low_ports_work_without_privileges() -> Result<()> {
             cluster.restart(&cluster.task("cli-0")?.node)?;
             std::thread::sleep(Duration::from_secs(1));
         }
+
         cluster.migrate_and_wait("cli-0", &cluster.task("shop-0")?.node)?;
         std::thread::sleep(Duration::from_secs(2));
         let log = cluster.ctl(&["logs", "cli-0"])?;
@@ -263,6 +284,7 @@ fn dns_and_low_ports_work_without_privileges() -> Result<()> {
             log.matches("nobody").count() == before,
             "requests failed during agent restarts or migration: {log}"
         );
+
         Ok(())
     })
 }
@@ -278,15 +300,18 @@ fn a_policy_restricts_ingress_and_egress() -> Result<()> {
         for name in ["web", "other"] {
             cluster.apply(&shell(name, 1, "sleep 1000"))?;
         }
+
         for task in ["db-0", "web-0", "other-0"] {
             cluster.wait_running(task)?;
         }
+
         let result = check_network_policy(cluster).and_then(|()| {
             cluster.migrate_and_wait("db-0", &cluster.task("other-0")?.node)?;
             check_network_policy(cluster).context("after migration")
         });
         server.kill()?;
         server.wait()?;
+
         result
     })
 }
@@ -297,6 +322,7 @@ fn check_network_policy(cluster: &Cluster) -> Result<()> {
         ensure!(response == "db-0", "{response}");
         Ok(())
     })?;
+
     let response = http_get(cluster, "other-0", "db")?;
     ensure!(response == "nobody", "other-0 can reach db despite allowFrom: {response}");
     let connects = |task: &str| {
@@ -307,6 +333,7 @@ fn check_network_policy(cluster: &Cluster) -> Result<()> {
         connects("db-0")? == "no",
         "db-0 can reach the external server despite its egress policy"
     );
+
     Ok(())
 }
 
@@ -316,17 +343,20 @@ fn drain_waits_for_connections_until_interrupted() -> Result<()> {
         cluster.import("busybox")?;
         let mut server = spawn_external(cluster, &["serve", "9000"])?;
         cluster.apply(&shell("caller", 1, "sleep 60 | nc 10.77.0.200 9000"))?;
+
         let home = cluster.wait_running("caller-0")?.node;
         wait::until_ok("the node to list the task's external connection", WAIT_TIMEOUT, || {
             let output = cluster.ctl(&["describe", "node", &home])?;
             ensure!(output.contains("(caller-0 1)"), "{output}");
             Ok(())
         })?;
+
         let mut drain = cluster.command(&["drain", &home, "--connections", "1m"])?.spawn()?;
         let moved = wait::until("the task to leave the drained node", WAIT_TIMEOUT, || {
             Ok(Some(cluster.task("caller-0")?.node).filter(|node| *node != home))
         });
         std::thread::sleep(Duration::from_secs(2));
+
         let waits = drain.try_wait()?.is_none();
         kill(Pid::from_raw(i32::try_from(drain.id())?), Signal::SIGINT)?;
         let ended = wait::until("the drain command to exit", Duration::from_secs(5), || {
@@ -338,6 +368,7 @@ fn drain_waits_for_connections_until_interrupted() -> Result<()> {
         server.wait()?;
         ended.and(moved)?;
         ensure!(waits, "the drain didn't wait for the connection");
+
         cluster.ctl(&["uncordon", &home]).map(drop)
     })
 }
@@ -355,6 +386,7 @@ fn clients_of_frozen_task_are_disconnected() -> Result<()> {
         cluster.import_binary("dray-talk", IMAGE)?;
         cluster.import("busybox")?;
         cluster.apply(&talk_command("echo", &["serve", "7000"], ""))?;
+
         let task = cluster.wait_running("echo-0")?;
         cluster.apply(&shell("listener", 2, IDLE_CLIENT_SCRIPT))?;
         let listeners = [cluster.wait_running("listener-0")?, cluster.wait_running("listener-1")?];
@@ -362,6 +394,7 @@ fn clients_of_frozen_task_are_disconnected() -> Result<()> {
             .iter()
             .find(|listener| listener.node != task.node)
             .context("all listeners are on the server's node")?;
+
         let nodes = cluster.node_names();
         let other = nodes.iter().find(|node| **node != task.node).context("no second node")?;
         let program = built_binary("dray-talk")?.to_string_lossy().into_owned();
@@ -370,24 +403,29 @@ fn clients_of_frozen_task_are_disconnected() -> Result<()> {
             .command(&["local", "exec", other, &program, "call", &to, "--seconds", "90"])?
             .spawn()?;
         cluster.ctl(&["local", "kill", &task.node, "--signal", "STOP"])?;
+
         let ended =
             wait::until("the sending client to be disconnected", Duration::from_secs(55), || {
                 Ok(client.try_wait()?)
             });
+
         let listened =
             wait::until_ok("the idle client to be disconnected", Duration::from_secs(5), || {
                 let stderr = cluster.ctl(&["logs", &listener.name])?;
                 ensure!(stderr.contains("gone"), "the idle client's log is {stderr:?}");
                 Ok(())
             });
+
         cluster.ctl(&["local", "kill", &task.node, "--signal", "CONT"])?;
         if ended.is_err() {
             client.kill()?;
         }
+
         let stderr = client.wait_with_output()?;
         let stderr = String::from_utf8_lossy(&stderr.stderr).into_owned();
         ensure!(ended.is_ok() && stderr.contains("reset"), "{ended:?}: {stderr}");
         listened?;
+
         cluster.wait_running("echo-0").map(drop)
     })
 }

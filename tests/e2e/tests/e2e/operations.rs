@@ -37,11 +37,13 @@ fn check_crash_loop_and_delete(cluster: &Cluster) -> Result<()> {
     )?;
     ensure!(stderr.contains("keeps exiting after it starts"), "{stderr}");
     wait_for_output(cluster, "get tasks", "exited with code 1; retrying in")?;
+
     let events = ctl(cluster, "get events --for workload/t --since 1h")?;
     ensure!(
         events.matches("BackOff").count() == 2 && events.contains(" (x") && !events.contains("web"),
         "{events}"
     );
+
     let stderr = String::from_utf8(cluster.ctl_output(&split_args("delete t web"), b"")?.stderr)?;
     ensure!(stderr.contains("both a workload and an object kind"), "{stderr}");
     ctl(cluster, "delete t")?;
@@ -49,6 +51,7 @@ fn check_crash_loop_and_delete(cluster: &Cluster) -> Result<()> {
         ctl(cluster, "get workloads -o name")?.trim() == "workload/web",
         "workload t still exists"
     );
+
     Ok(())
 }
 
@@ -64,10 +67,12 @@ fn check_commands_wait_for_thaw(cluster: &Cluster) -> Result<()> {
         wait_for_output(cluster, "get tasks", "Frozen")?;
         ensure!(command.try_wait()?.is_none(), "`{line}` returned while the task was still frozen");
         drop(thawing);
+
         let stdout = String::from_utf8(command.wait_with_output()?.stdout)?;
         let tasks = ctl(cluster, "get tasks")?;
         ensure!(stdout.contains(expected) && tasks.contains("Running"), "{stdout}{tasks}");
     }
+
     ctl(cluster, "delete checkpoint early").map(drop)
 }
 
@@ -86,6 +91,7 @@ fn check_watch_prints_only_json(cluster: &Cluster) -> Result<()> {
     let mut watch = spawn(cluster, "get nodes -w -o json --timeout 30s")?;
     let mut lines = BufReader::new(watch.stdout.take().context("no output")?).lines();
     lines.nth(1);
+
     let changed = ctl(cluster, "label node node-2 disk=ssd").map(|_| lines.next());
     watch.kill()?;
     watch.wait()?;
@@ -95,6 +101,7 @@ fn check_watch_prints_only_json(cluster: &Cluster) -> Result<()> {
             == "node/node-2"
     );
     ensure!(ctl(cluster, "get tasks --node node-2 -o name")?.is_empty());
+
     wait_for_output(cluster, "top nodes", "8Mi/")
 }
 
@@ -114,6 +121,7 @@ fn check_status_and_events_without_quorum(cluster: &Cluster) -> Result<()> {
     wait_for_output(cluster, "get events node/node-1", "Drained")?;
     cluster.kill("scheduler-1")?;
     cluster.kill("scheduler-2")?;
+
     for (line, expected) in [
         ("cluster status", &["1 of 3 schedulers reachable", "are frozen", "nodes 2 of 2"][..]),
         (
@@ -129,6 +137,7 @@ fn check_status_and_events_without_quorum(cluster: &Cluster) -> Result<()> {
         );
         ensure!(!stdout.contains("password"), "{stdout}");
     }
+
     cluster.up()
 }
 

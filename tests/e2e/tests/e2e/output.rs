@@ -25,9 +25,11 @@ fn logs_and_exec_deliver_every_byte() -> Result<()> {
         check_log_bytes(cluster)?;
         check_logs_during_restarts(cluster)?;
         cluster.apply(&shell("box", 1, "exec sleep 9999").replace("pids: 32", "pids: 200"))?;
+
         let node = cluster.wait_running("box-0")?.node;
         check_execs_hold_no_threads(cluster, &node)?;
         check_exec_with_background_process(cluster)?;
+
         cluster.ctl(&["migrate", "box-0", "--wait"]).map(drop)
     })
 }
@@ -39,6 +41,7 @@ fn check_log_bytes(cluster: &Cluster) -> Result<()> {
         cluster.ctl(&["exec", "say-0", "ls", "/begun"]).map(drop)
     })?;
     cluster.ctl(&["migrate", "say-0", "--wait"])?;
+
     // The task may exit before the exec command does, so ignore the result.
     let _ended = cluster.ctl(&["exec", "say-0", "touch", "/go"]);
     let long = [b"x", "ü".repeat(3_000_000).as_bytes(), b"\xff\0\n"].concat();
@@ -49,6 +52,7 @@ fn check_log_bytes(cluster: &Cluster) -> Result<()> {
         all.stdout == [b"step\n", &long[..], last].concat(),
         "the log differs from what the task printed"
     );
+
     let tail = cluster.ctl_output(&["logs", "-l", "app=say", "--tail", "2"], b"")?;
     ensure!(
         tail.stdout == [b"[say-0] ", &long[..], b"[say-0] ", last, b"\n"].concat(),
@@ -58,10 +62,12 @@ fn check_log_bytes(cluster: &Cluster) -> Result<()> {
     let terminal = nix::pty::openpty(None, None)?;
     cluster.command(&["logs", "say-0", "--tail", "1"])?.stdout(terminal.slave).output()?;
     rustix::io::ioctl_fionbio(&terminal.master, true)?;
+
     let mut shown = Vec::new();
     // Reading a pty master fails with an error instead of returning EOF.
     let _end = std::fs::File::from(terminal.master).read_to_end(&mut shown);
     ensure!(shown == b"\x1b[31mred\\x1b]0;title\\x07\x1b[0m\r\n", "{}", shown.escape_ascii());
+
     cluster.ctl(&["delete", "workload", "say", "--wait"]).map(drop)
 }
 
@@ -72,10 +78,12 @@ fn check_logs_during_restarts(cluster: &Cluster) -> Result<()> {
     wait::until_ok("a restart", WAIT_TIMEOUT, || {
         cluster.ctl(&["logs", "loop-0", "--previous"]).map(drop)
     })?;
+
     for _ in 0..short_or_full(15, 50) {
         cluster.ctl(&["logs", "loop-0"])?;
         cluster.ctl(&["logs", "loop-0", "--previous"])?;
     }
+
     cluster.ctl(&["delete", "workload", "loop", "--wait"]).map(drop)
 }
 
@@ -91,11 +99,13 @@ fn check_execs_hold_no_threads(cluster: &Cluster, node: &str) -> Result<()> {
         exec.stdout.as_mut().context("stdout isn't piped")?.read_exact(&mut [0])?;
         execs.push(exec);
     }
+
     let with_execs = threads()?;
     ensure!(
         with_execs < before + execs.len(),
         "the agent's thread count grew from {before} to {with_execs}"
     );
+
     execs.iter_mut().try_for_each(|exec| Ok(exec.wait().map(drop)?))
 }
 
@@ -106,9 +116,11 @@ fn check_exec_with_background_process(cluster: &Cluster) -> Result<()> {
         let got = (output.status.code(), output.stdout.len());
         ensure!(got == (Some(7), 3_000_000), "with `{background}`: {got:?}");
     }
+
     ensure!(
         cluster.ctl(&["exec", "box-0", "ps"])?.contains("sleep 300"),
         "exec waited for the background process, or killed it"
     );
+
     Ok(())
 }

@@ -42,6 +42,7 @@ fn migrate_until_resumed(cluster: &Cluster, scene: &LoadFixture) -> Result<Strin
         );
         Ok((phase == "resumed").then_some(()))
     })?;
+
     Ok(name)
 }
 
@@ -51,14 +52,17 @@ fn precopy_timeout_falls_back_to_postcopy() -> Result<()> {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, POSTCOPY_ON_TIMEOUT_POLICY)?;
         let output = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
         ensure!(output.contains("loses its memory"), "{output}");
+
         let slow = BandwidthLimit::all(cluster, SLOW_LINK_RATE)?;
         let name = migrate_until_resumed(cluster, &scene)?;
         let described = cluster.ctl(&["describe", "migration", &name])?;
         ensure!(described.contains("then postcopy"), "{described}");
+
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "cleaned")?;
         ensure!(entered(&migration, "filled"), "{migration:?}");
         drop(slow);
+
         scene.finish()
     })
 }
@@ -86,9 +90,11 @@ fn transient_source_failure_loses_no_memory() -> Result<()> {
             cluster.failpoint(&scene.source, FaultPoint::SourceServingPages, FaultAction::Fail)?;
         let name = migrate_until_resumed(cluster, &scene)?;
         failing.wait_reached()?;
+
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "cleaned")?;
         drop(slow);
+
         scene.finish()
     })
 }
@@ -102,9 +108,11 @@ fn agent_killed(side: MigrationSide) -> Result<()> {
         let name = migrate_until_resumed(cluster, &scene)?;
         cluster.kill(scene.node(side))?;
         cluster.up()?;
+
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "cleaned")?;
         drop(slow);
+
         scene.finish()
     })
 }
@@ -127,11 +135,13 @@ fn lost_source_restarts_task() -> Result<()> {
         let name = migrate_until_resumed(cluster, &scene)?;
         cluster.kill(&scene.source)?;
         drop(slow);
+
         wait::until_ok("a restart", WAIT_TIMEOUT, || {
             let task = cluster.task("load-0")?;
             ensure!(task.node == scene.target && task.restarts == 1, "{task:?}");
             Ok(())
         })?;
+
         let events = cluster.events()?;
         let why = format!("{} was lost before the post-copy completed", scene.source);
         ensure!(
@@ -142,6 +152,7 @@ fn lost_source_restarts_task() -> Result<()> {
         expect_phase(&cluster.wait_for_migration(&name)?, "cleaned")?;
         cluster.wait_running("load-0")?;
         cluster.load_client("load-0", &scene.target)?.check()?;
+
         cluster.audit()
     })
 }

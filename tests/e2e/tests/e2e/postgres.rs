@@ -59,6 +59,7 @@ fn commits_survive_edits_and_scale_to_zero() -> Result<()> {
         apply(cluster, &manifest(&[])?)?;
         let stage = AppFixture::for_task(cluster, TASK, "postgres")?;
         init_pgbench(&stage, 1)?;
+
         let mut committed = 0;
         for edit in 1..=short_or_full(3, 10) {
             let grace = format!("terminationGracePeriod: {}s", 30 + edit);
@@ -69,12 +70,15 @@ fn commits_survive_edits_and_scale_to_zero() -> Result<()> {
                 ("memory: 512Mi", &*memory),
                 ("user:", &*zone),
             ];
+
             // Two out of three edits change only fields that can be applied to a running container.
             let edits = if edit % 3 == 0 { &edits[..] } else { &edits[..2] };
             apply(cluster, &manifest(edits)?)?;
             committed += pgbench_script(&stage)?;
+
             check_transactions(&stage, committed, &format!("edit {edit}"))?;
         }
+
         for replicas in ["0", "1"] {
             cluster.ctl(&[
                 "scale",
@@ -86,6 +90,7 @@ fn commits_survive_edits_and_scale_to_zero() -> Result<()> {
                 "60s",
             ])?;
         }
+
         committed += pgbench_script(&stage)?;
         check_transactions(&stage, committed, "scaling to zero and back")?;
         check_files(&stage)
@@ -99,6 +104,7 @@ fn keeps_serving_while_node_is_cut_off() -> Result<()> {
         apply(cluster, &manifest(&[])?)?;
         let stage = AppFixture::for_task(cluster, TASK, "postgres")?;
         init_pgbench(&stage, 1)?;
+
         let before = cluster.wait_running(TASK)?;
         if cluster.task(CLIENT_TASK)?.node == before.node {
             let nodes = cluster.node_names();
@@ -107,6 +113,7 @@ fn keeps_serving_while_node_is_cut_off() -> Result<()> {
                 nodes.iter().find(|node| **node != before.node).context("nodes")?,
             )?;
         }
+
         cluster.set_partitioned(&before.node, true)?;
         let since = Instant::now();
         let mut committed = 0;
@@ -114,11 +121,13 @@ fn keeps_serving_while_node_is_cut_off() -> Result<()> {
             committed += pgbench_script(&stage)?;
             std::thread::sleep(short_or_full(Duration::from_secs(3), Duration::ZERO));
         }
+
         ensure!(
             cluster.task(TASK)?.phase == "unknown",
             "the schedulers didn't detect the partition"
         );
         cluster.set_partitioned(&before.node, false)?;
+
         let after = wait::until("the task's node to reconnect", WAIT_TIMEOUT, || {
             Ok(Some(cluster.wait_running(TASK)?))
         })?;
@@ -127,6 +136,7 @@ fn keeps_serving_while_node_is_cut_off() -> Result<()> {
             "the task was restarted: {after:?}"
         );
         committed += pgbench_script(&stage)?;
+
         check_transactions(&stage, committed, "a minute without schedulers")
     })
 }
@@ -138,12 +148,14 @@ fn fails_over_to_volume_replica_on_node_loss() -> Result<()> {
         let replicated_at =
             ("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
         apply(cluster, &(manifest(&[replicated_at])? + "  onNodeLoss: restart\n  lease: 0s\n"))?;
+
         let stage = AppFixture::for_task(cluster, TASK, "postgres")?;
         init_pgbench(&stage, 1)?;
         let replicated_at = || -> Result<Option<String>> {
             Ok(cluster.volumes()?.into_iter().find_map(|volume| volume.copy?.at))
         };
         let replicated = pgbench_script(&stage)?;
+
         // Wait for two replications: the next snapshot to arrive may predate the transactions.
         for _copy in 0..2 {
             let last = replicated_at()?;
@@ -151,15 +163,18 @@ fn fails_over_to_volume_replica_on_node_loss() -> Result<()> {
                 Ok(replicated_at()?.filter(|at| Some(at) != last.as_ref()))
             })?;
         }
+
         let committed = replicated + pgbench_script(&stage)?;
         let home = cluster.wait_running(TASK)?.node;
         ensure!(cluster.task(CLIENT_TASK)?.node != home, "the client is on {home}, too");
         cluster.power_off(&home)?;
+
         wait::until_ok("the task to run on another node", WAIT_TIMEOUT, || {
             let task = cluster.task(TASK)?;
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
         })?;
+
         stage.run_until_ok(&format!("psql -h {} -U postgres -c 'SELECT 1'", stage.ip()?))?;
         let books = query_totals(&stage)?;
         let has_enough = (replicated..=committed).contains(&books.transactions);
@@ -168,6 +183,7 @@ fn fails_over_to_volume_replica_on_node_loss() -> Result<()> {
             "{replicated} transactions were replicated and {committed} committed, got {books:?}"
         );
         check_files(&stage)?;
+
         cluster.up()
     })
 }

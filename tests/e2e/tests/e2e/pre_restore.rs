@@ -113,6 +113,7 @@ for number in itertools.count():
     memory[0] = number
     pause(f'changed {number}')
 ";
+
     if DirtyTracking::detect() != DirtyTracking::WriteProtect {
         return Ok(());
     }
@@ -218,6 +219,7 @@ import socket, time
 while (main := socket.socket()).connect_ex(('127.0.0.1', 7000)): time.sleep(0.05)
 for number in range(10**6): main.sendall(b'%9999d\\n' % number)
 ";
+
     let sidecar = serde_json::json!({ "name": "side", "image": "python:3.11", "command": ["/usr/bin/python3", "-c", SIDECAR] });
 
     with_handover("pre-sidecar", TWO_NODES, |cluster| {

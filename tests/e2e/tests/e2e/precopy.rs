@@ -50,6 +50,7 @@ impl LoadFixture {
             others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
         let (load, counting) =
             (cluster.load_client("load-0", &target)?, cluster.start_counter("load-0", &watcher)?);
+
         Ok(LoadFixture {
             source,
             target,
@@ -85,12 +86,14 @@ impl LoadFixture {
         ensure!(task.node == *node, "{name} {}, but the task is on {}", migration.phase, task.node);
         ensure!(task.epoch == self.before.epoch + epochs && task.restarts == 0, "{task:?}");
         self.load.check().with_context(|| format!("{name} {}", migration.phase))?;
+
         wait::until_ok("the task's CPU quota to be restored", WAIT_TIMEOUT, || {
             let quota = cluster.cpu_quota("load-0")?;
             ensure!(quota == self.quota, "{quota:?} instead of {:?}", self.quota);
             Ok(())
         })?;
         cluster.audit()?;
+
         Ok(migration)
     }
 
@@ -130,6 +133,7 @@ fn precopy_leaves_little_for_the_freeze() -> Result<()> {
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "cleaned")?;
         ensure!(!migration.rounds.is_empty(), "no pre-copy rounds: {migration:?}");
+
         let first = migration.rounds[0].sent_bytes;
         ensure!(first > 128 << 20, "{first} bytes in the first round");
         ensure!(
@@ -137,12 +141,14 @@ fn precopy_leaves_little_for_the_freeze() -> Result<()> {
             "{} bytes sent during the freeze",
             migration.frozen_bytes
         );
+
         for phase in ["preCopy", "frozen", "committed", "resumed"] {
             ensure!(
                 migration.history.iter().any(|time| time.phase == phase),
                 "the migration never entered phase {phase}"
             );
         }
+
         scene.finish()
     })
 }
@@ -153,25 +159,30 @@ fn memory_uses_parallel_streams() -> Result<()> {
         for node in cluster.node_names() {
             cluster.configure(&node, "[migration]\nconnections = 3\n")?;
         }
+
         let wide = ["--mib=64", "--hot-mib=16", "--rate=10", "--threads=2", "--processes=2"];
         let mut scene = LoadFixture::start(cluster, &wide, MIGRATION_POLICY)?;
         let name = scene.start_migration(cluster)?;
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "cleaned")?;
+
         ensure!(
             migration.bytes > 128 << 20,
             "only {} bytes sent for two processes of 64 MiB each",
             migration.bytes
         );
+
         let log = cluster.log(&scene.source)?;
         ensure!(
             log.contains("opened parallel memory stream"),
             "the migration used only one connection"
         );
+
         for target in [scene.source.clone(), scene.target.clone()] {
             cluster.migrate_and_wait("load-0", &target)?;
             scene.load.check().with_context(|| format!("on {target}"))?;
         }
+
         scene.finish()
     })
 }
@@ -187,6 +198,7 @@ fn agent_killed_at(
     let name = scene.start_migration(cluster)?;
     held.wait_reached().with_context(|| format!("{side:?} at {point:?}"))?;
     cluster.kill(scene.node(side))?;
+
     // Remove the failpoint, so that the restarted agent doesn't pause.
     drop(held);
     cluster.up()?;
@@ -209,16 +221,19 @@ fn agent_killed_during_precopy() -> Result<()> {
             cluster.kill(scene.node(side))?;
             drop(held);
             cluster.up()?;
+
             let migration = scene
                 .check_outcome(cluster, &name)
                 .with_context(|| format!("{side:?} at {point:?}"))?;
             expect_phase(&migration, "aborted")
                 .with_context(|| format!("{side:?} at {point:?}"))?;
         }
+
         cluster
             .migrate_and_wait("load-0", &scene.target)
             .context("failed to migrate after the agent crashes")?;
         scene.load.check()?;
+
         scene.finish()
     })
 }
@@ -248,12 +263,14 @@ fn target_agent_killed_after_restore() -> Result<()> {
             MigrationSide::Target,
             FaultPoint::TargetRestored,
         )?;
+
         if migration.phase == "aborted" {
             cluster
                 .migrate_and_wait("load-0", &scene.target)
                 .context("failed to retry the migration")?;
             scene.load.check()?;
         }
+
         scene.finish()
     })
 }
@@ -279,12 +296,14 @@ fn leader_killed_during_precopy() -> Result<()> {
             cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
         let name = scene.start_migration(cluster)?;
         held.wait_reached()?;
+
         let leader = cluster.leader()?;
         cluster.kill(&leader)?;
         cluster.leader_after(&leader)?;
         drop(held);
         scene.check_outcome(cluster, &name)?;
         cluster.up()?;
+
         scene.finish()
     })
 }
@@ -298,10 +317,12 @@ fn network_partition_during_precopy() -> Result<()> {
             cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
         let name = scene.start_migration(cluster)?;
         held.wait_reached()?;
+
         // The partition would also cut off the client on the target, so reconnect from the source.
         scene.load = cluster.load_client("load-0", &scene.source)?;
         let cut = Partition::between(cluster, &scene.target, &scene.source)?;
         drop(held);
+
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "aborted")?;
         drop(cut);
@@ -312,6 +333,7 @@ fn network_partition_during_precopy() -> Result<()> {
             .migrate_and_wait("load-0", &scene.target)
             .context("failed to retry the migration")?;
         scene.load.check()?;
+
         scene.finish()
     })
 }
@@ -337,10 +359,12 @@ fn failed_step_rolls_back() -> Result<()> {
             expect_phase(&migration, "aborted").with_context(|| format!("{point:?}"))?;
             ensure!(migration.failure.contains("failpoint"), "{point:?}: {:?}", migration.failure);
         }
+
         cluster
             .migrate_and_wait("load-0", &scene.target)
             .context("failed to migrate after the injected failures")?;
         scene.load.check()?;
+
         scene.finish()
     })
 }
@@ -355,6 +379,7 @@ fn cancel_during_precopy() -> Result<()> {
         held.wait_reached()?;
         cluster.ctl(&["cancel", &name])?;
         drop(held);
+
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "aborted")?;
         scene.finish()
@@ -377,10 +402,12 @@ fn high_dirty_rate_throttles_task() -> Result<()> {
         )?;
         expect_phase(&migration, "aborted")
             .context("the source agent was killed while the task was throttled")?;
+
         let name = scene.start_migration(cluster)?;
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "cleaned")?;
         ensure!(migration.throttle_percent > 0, "the task wasn't throttled: {migration:?}");
+
         let before = scene.load.writes()?;
         wait::until_ok("the task to regain its write rate", WAIT_TIMEOUT, || {
             let from = scene.load.writes()?;
@@ -392,6 +419,7 @@ fn high_dirty_rate_throttles_task() -> Result<()> {
             Ok(())
         })?;
         ensure!(scene.load.writes()? > before, "the task has stopped writing");
+
         scene.finish()
     })
 }
@@ -406,6 +434,7 @@ fn timeout_cancels_or_forces_migration() -> Result<()> {
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "aborted")?;
         ensure!(migration.failure.contains("most of it is for memory: "), "{}", migration.failure);
+
         cluster.apply(&load(
             "load",
             1,
@@ -413,10 +442,12 @@ fn timeout_cancels_or_forces_migration() -> Result<()> {
             320,
             &never.replace("cancel", "force"),
         ))?;
+
         let name = scene.start_migration(cluster)?;
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "cleaned")?;
         ensure!(migration.forced, "the migration wasn't forced: {migration:?}");
+
         scene.finish()
     })
 }
@@ -434,6 +465,7 @@ fn heavy_file_writes_time_out_or_throttle() -> Result<()> {
         expect_phase(&migration, "aborted")
             .context("the first pre-copy round should exceed the timeout")?;
         ensure!(migration.failure.contains("most of it is for files: "), "{}", migration.failure);
+
         // The bandwidth limit is below the task's write rate, even on a busy machine.
         let slowly = "{ mode: precopy, timeout: 60s, downtimeBudget: 500ms, bandwidth: 8Mi }";
         cluster.apply(&load("load", 1, &FILE_HEAVY_LOAD, 320, slowly))?;
@@ -441,6 +473,7 @@ fn heavy_file_writes_time_out_or_throttle() -> Result<()> {
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "cleaned")?;
         ensure!(migration.throttle_percent > 0, "the task wasn't throttled: {migration:?}");
+
         scene.finish()
     })
 }
@@ -456,6 +489,7 @@ fn migration_group_is_atomic() -> Result<()> {
             160,
             MIGRATION_POLICY.replace("precopy", "auto").as_str(),
         ))?;
+
         let tasks = [cluster.wait_running("load-0")?, cluster.wait_running("load-1")?];
         let free = cluster
             .node_names()
@@ -464,11 +498,13 @@ fn migration_group_is_atomic() -> Result<()> {
         let target = free.context("no node without tasks")?;
         let mut clients =
             [cluster.load_client("load-0", &target)?, cluster.load_client("load-1", &target)?];
+
         for (client, peer) in clients.iter_mut().zip(tasks.iter().rev()) {
             let reply =
                 client.request(&format!("talk {}:{}", peer.ip, dray_e2e::load::TCP_ECHO_PORT))?;
             ensure!(reply == "ok", "{reply}");
         }
+
         let group = [
             "migrate",
             "load-0",
@@ -480,11 +516,13 @@ fn migration_group_is_atomic() -> Result<()> {
             "--timeout",
             "60s",
         ];
+
         let failing = cluster.failpoint(&target, FaultPoint::TargetRestored, FaultAction::Fail)?;
         let output = cluster.ctl_output(&group, b"")?;
         ensure!(!output.status.success(), "the group migrated despite the failpoint: {output:?}");
         failing.wait_reached()?;
         drop(failing);
+
         for before in &tasks {
             let after = cluster.wait_running(&before.name)?;
             ensure!(
@@ -492,15 +530,18 @@ fn migration_group_is_atomic() -> Result<()> {
                 "{before:?} became {after:?}"
             );
         }
+
         clients
             .iter_mut()
             .try_for_each(LoadClient::check)
             .context("state check failed after the group was aborted")?;
         cluster.ctl(&group)?;
+
         for before in &tasks {
             let after = cluster.wait_running(&before.name)?;
             ensure!(after.node == target && after.restarts == 0, "{before:?} became {after:?}");
         }
+
         clients
             .iter_mut()
             .try_for_each(LoadClient::check)
@@ -522,12 +563,14 @@ fn dry_run_has_no_side_effects() -> Result<()> {
             ))
         };
         let before = snapshot()?;
+
         let text = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
         ensure!(
             text.contains(&scene.target)
                 && !text.contains("failed to check the task's requirements"),
             "{text}"
         );
+
         let cut = Partition::between(cluster, &scene.source, &scene.target)?;
         let text = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
         ensure!(text.contains("failed to check the task's requirements on the target"), "{text}");
@@ -535,6 +578,7 @@ fn dry_run_has_no_side_effects() -> Result<()> {
         ensure!(snapshot()? == before, "the dry run changed the task or created a migration");
         scene.load.check()?;
         cluster.audit()?;
+
         let waiting = cluster.connect_tcp("load-0", dray_e2e::load::BACKLOG_PORT, &scene.target)?;
         let output =
             cluster.ctl_output(&["migrate", "load-0", "--to", &scene.target, "--dry-run"], b"")?;
@@ -544,6 +588,7 @@ fn dry_run_has_no_side_effects() -> Result<()> {
             "{text:?} doesn't name the blocker"
         );
         drop(waiting);
+
         scene.finish()
     })
 }
@@ -557,9 +602,11 @@ fn excess_migrations_are_queued() -> Result<()> {
             (0..6).map(|n| cluster.wait_running(&format!("load-{n}"))).collect::<Result<_>>()?;
         let home = tasks[0].node.clone();
         let other = other_node(cluster, &tasks[0].node)?;
+
         for task in tasks.iter().filter(|task| task.node != home) {
             cluster.migrate_and_wait(&task.name, &home)?;
         }
+
         let names: Vec<String> =
             tasks.iter().map(|task| cluster.migrate(&task.name, &other)).collect::<Result<_>>()?;
         let mut most = 0;
@@ -575,9 +622,11 @@ fn excess_migrations_are_queued() -> Result<()> {
             );
             Ok(())
         })?;
+
         for migration in cluster.migrations()?.iter() {
             expect_phase(migration, "cleaned")?;
         }
+
         ensure!((1..=2).contains(&most), "{most} concurrent migrations, expected 1 or 2");
         Ok(())
     })

@@ -57,6 +57,7 @@ fn three_migrations_keep_memory_files_and_sockets() -> Result<()> {
         ];
         let arguments = [&arguments[..], &["--files=/var/load"]].concat();
         cluster.apply(&load("load", 1, &arguments, 512, MIGRATION_POLICY))?;
+
         let [home, away, watcher] = pick_nodes(cluster, "load-0")?;
         let mut client = cluster.load_client("load-0", &watcher)?;
         let counting = cluster.start_counter("load-0", &watcher)?;
@@ -66,11 +67,13 @@ fn three_migrations_keep_memory_files_and_sockets() -> Result<()> {
             ensure!(cluster.task("load-0")?.restarts == 0, "the task was restarted");
             cluster.audit()?;
         }
+
         let tally = counting.stop();
         ensure!(
             tally.errors.is_empty() && tally.last == tally.requests,
             "client errors or wrong count: {tally:?}"
         );
+
         Ok(())
     })
 }
@@ -96,6 +99,7 @@ impl EchoClients {
         let mut back = vec![0; bytes.len()];
         self.lines.read_exact(&mut back).context("failed to receive the echo")?;
         ensure!(back == bytes, "the echo differs from the bytes sent");
+
         wait::until("a datagram to be echoed", WAIT_TIMEOUT, || {
             self.datagrams.send(text.as_bytes())?;
             let mut back = [0; 64];
@@ -114,6 +118,7 @@ fn connections_with_queued_data_survive_migration() -> Result<()> {
         let mut client = cluster.load_client("load-0", &watcher)?;
         let mut echoes = EchoClients::connect(cluster, "load-0", &watcher)?;
         echoes.check_echo("before")?;
+
         // Leave unread data in the socket queues of both directions when the task is frozen.
         let mut unread = cluster.connect_tcp("load-0", TCP_ECHO_PORT, &watcher)?;
         let sent: Vec<u8> = (0..300_000_u32).map(|n| n.to_le_bytes()[0]).collect();
@@ -124,9 +129,11 @@ fn connections_with_queued_data_survive_migration() -> Result<()> {
         cluster.migrate_and_wait("load-0", &home)?;
         echoes.check_echo("after two moves")?;
         client.check()?;
+
         let mut back = vec![0; sent.len()];
         unread.read_exact(&mut back).context("failed to read the queued data")?;
         ensure!(back == sent, "the queued data differs from the bytes sent");
+
         Ok(())
     })
 }
@@ -150,6 +157,7 @@ fn short_lived_connections_see_no_reset() -> Result<()> {
                 Ok(())
             })?;
         }
+
         let errors = dialling.stop();
         ensure!(errors.is_empty(), "{errors:?}");
         Ok(())
@@ -166,18 +174,21 @@ fn unaccepted_connections_abort_migration_and_survive() -> Result<()> {
         let waiting: Vec<TcpStream> = (0..3)
             .map(|_| cluster.connect_tcp("load-0", BACKLOG_PORT, &watcher))
             .collect::<Result<_>>()?;
+
         let migration = cluster.wait_for_migration(&cluster.migrate_with(
             "load-0",
             &away,
             &["--copy-timeout", "2s"],
         )?)?;
         ensure!(migration.phase == "aborted", "{}", migration.phase);
+
         let expected = "is not accepting 3 pending connections";
         ensure!(
             migration.failure.contains(expected),
             "{:?} doesn't contain {expected:?}",
             migration.failure
         );
+
         client.check()?;
         ensure!(client.request("accept")? == "3", "connections were lost from the accept queue");
         migrate_with_idle_connections(cluster, &mut client, &waiting, &away)
@@ -217,6 +228,7 @@ fn both_ends_of_a_connection_migrate() -> Result<()> {
             let reply = client.request(&format!("talk {}:{TCP_ECHO_PORT}", peer.ip))?;
             ensure!(reply == "ok", "{reply}");
         }
+
         // Migrate the tasks one at a time, then both concurrently.
         for (task, avoid) in [(&one, &other), (&other, &one)] {
             let target = other_node(cluster, &task.name, &avoid.node)?;
@@ -226,6 +238,7 @@ fn both_ends_of_a_connection_migrate() -> Result<()> {
                 .try_for_each(LoadClient::check)
                 .with_context(|| format!("state check failed after migrating {}", task.name))?;
         }
+
         let names: Vec<String> = ["load-0", "load-1"]
             .into_iter()
             .map(|task| cluster.migrate(task, &other_node(cluster, task, "")?))
@@ -234,6 +247,7 @@ fn both_ends_of_a_connection_migrate() -> Result<()> {
             let migration = cluster.wait_for_migration(&name)?;
             ensure!(migration.phase == "cleaned", "{name}: {}", migration.failure);
         }
+
         clients
             .iter_mut()
             .try_for_each(LoadClient::check)
@@ -261,23 +275,27 @@ fn chrooted_task_migrates_and_stays_chrooted() -> Result<()> {
                       exec chroot /jail /busybox sh -c 'while /busybox sleep 0.1; do echo /*; \
                       done'";
         cluster.apply(&shell("jailed", 1, script))?;
+
         let logs = || cluster.ctl(&["logs", "jailed-0"]);
         let wait_for_lines = |lines| {
             wait::until("the task to list its root", WAIT_TIMEOUT, || {
                 Ok((logs()?.lines().count() > lines).then_some(()))
             })
         };
+
         for _there_and_back in 0..2 {
             let [_, away, _] = pick_nodes(cluster, "jailed-0")?;
             wait_for_lines(0)?;
             cluster.migrate_and_wait("jailed-0", &away)?;
             wait_for_lines(logs()?.lines().count())?;
         }
+
         ensure!(logs()?.lines().all(|line| line == "/busybox /dev /proc"), "{}", logs()?);
         ensure!(
             cluster.ctl(&["exec", "jailed-0", "--", "ls", "/dev/shm"])? == "own\n",
             "wrong files in /dev/shm"
         );
+
         cluster.audit()
     })
 }

@@ -22,11 +22,13 @@ fn volume_stays_read_only_after_migration() -> Result<()> {
         cluster.ctl(&["exec", "site-0", "--", "sh", "-c", "echo kept >/data/file"])?;
         cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], manifest(true).as_bytes())?;
         check_read_only(cluster)?;
+
         let home = cluster.wait_running("site-0")?.node;
         cluster.migrate_and_wait(
             "site-0",
             &cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?,
         )?;
+
         check_read_only(cluster).context("after the migration")
     })
 }

@@ -25,6 +25,7 @@ fn restarted_agent_adopts_containers() -> Result<()> {
             cluster.node_names().into_iter().find(|node| *node != task.node).context("nodes")?;
         let client = cluster.start_counter("redis-0", &watcher)?;
         let before = cluster.processes_of("redis-0")?;
+
         for _ in 0..3 {
             cluster.kill(&task.node)?;
             client
@@ -33,12 +34,14 @@ fn restarted_agent_adopts_containers() -> Result<()> {
             cluster.up()?;
             ensure!(cluster.processes_of("redis-0")? == before, "the task's processes changed");
         }
+
         cluster.audit()?;
         ensure!(cluster.task("redis-0")?.restarts == 0, "the task was restarted");
         cluster
             .migrate_and_wait("redis-0", &watcher)
             .context("failed to migrate the adopted container")?;
         client.wait_for_progress(WAIT_TIMEOUT)?;
+
         let tally = client.stop();
         ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         Ok(())
@@ -66,11 +69,13 @@ fn unresponsive_shim_is_not_treated_as_dead() -> Result<()> {
         cluster.audit()?;
         ensure!(cluster.processes_of("redis-0")? == before, "the task's processes changed");
         ensure!(cluster.wait_running("redis-0")?.restarts == 0, "the task was restarted");
+
         // The delete completes only if the agent watches the shim again and sees the container
         // exit.
         cluster.ctl(&["delete", "workload", "redis", "--wait", "--timeout", "30s"])?;
         let tally = client.stop();
         ensure!(tally.requests > 0, "{tally:?}");
+
         Ok(())
     })
 }
@@ -85,6 +90,7 @@ fn full_disk_kills_no_container() -> Result<()> {
         let init =
             pids.values().flatten().min().copied().context("the task has no init process")?;
         let full = FullDisk::of(&cluster.data_dir(&task.node)?)?;
+
         let before = lines(cluster)?;
         let written = process::written_bytes(init)?;
         // Let the task write more than the shim may still have had disk space for.
@@ -93,12 +99,14 @@ fn full_disk_kills_no_container() -> Result<()> {
             Ok(())
         })?;
         drop(full);
+
         wait::until_ok("the task's log to grow again", WAIT_TIMEOUT, || {
             let now = lines(cluster)?;
             ensure!(now > before, "{now} lines after {before}");
             Ok(())
         })?;
         ensure!(cluster.task("logs-0")?.restarts == 0, "the task was restarted");
+
         cluster.audit()
     })
 }
@@ -115,12 +123,14 @@ fn tasks_survive_outage_of_all_schedulers() -> Result<()> {
         for number in 0..3 {
             cluster.wait_running(&format!("redis-{number}"))?;
         }
+
         let tasks = cluster.tasks()?;
         let task = &tasks[0];
         let client = cluster.start_counter(&task.name, &task.node)?;
         for scheduler in ["scheduler-1", "scheduler-2", "scheduler-3"] {
             cluster.kill(scheduler)?;
         }
+
         // The outage outlasts any lease, and must still not affect the containers.
         let outage = Instant::now();
         while outage.elapsed() < Duration::from_secs(12) {
@@ -128,6 +138,7 @@ fn tasks_survive_outage_of_all_schedulers() -> Result<()> {
                 .wait_for_progress(Duration::from_secs(2))
                 .context("client stalled while the schedulers were down")?;
         }
+
         cluster.up()?;
         let placed = |tasks: &[dray_e2e::view::Task]| -> Vec<_> {
             tasks
@@ -136,6 +147,7 @@ fn tasks_survive_outage_of_all_schedulers() -> Result<()> {
                 .collect()
         };
         ensure!(placed(&cluster.tasks()?) == placed(&tasks), "an acknowledged state was lost");
+
         cluster.ctl(&[
             "scale",
             "workload",
@@ -146,9 +158,11 @@ fn tasks_survive_outage_of_all_schedulers() -> Result<()> {
             "--timeout",
             "30s",
         ])?;
+
         client.wait_for_progress(WAIT_TIMEOUT)?;
         let tally = client.stop();
         ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
+
         Ok(())
     })
 }
@@ -163,17 +177,20 @@ fn dead_node_tasks_are_rescheduled() -> Result<()> {
             .collect::<Result<_>>()?;
         let dead = before[0].node.clone();
         cluster.power_off(&dead)?;
+
         wait::until_ok("all tasks to run on the other nodes", FAILOVER_TIMEOUT, || {
             for task in cluster.tasks()? {
                 ensure!(task.phase == "running" && task.node != dead, "{task:?}");
             }
             Ok(())
         })?;
+
         for old in &before {
             let new = cluster.task(&old.name)?;
             ensure!(new.ip == old.ip, "the IP address of {} changed", old.name);
             ensure!((new.node == old.node) == (new.epoch == old.epoch), "{old:?} became {new:?}");
         }
+
         // The node rejoins with stale containers on its disk, which it must not run.
         cluster.up()
     })
@@ -188,10 +205,12 @@ fn deleted_node_rejoins_as_new_node() -> Result<()> {
             &shell("db", 1, COUNTER_SCRIPT)
                 .replace("  migration:", "  onNodeLoss: wait\n  migration:"),
         )?;
+
         let dead = cluster.wait_running("db-0")?.node;
         cluster.power_off(&dead)?;
         let refusal = cluster.ctl_refused(&["delete", "node", &dead], b"")?;
         ensure!(refusal.contains("is still ready"), "{refusal:?}");
+
         wait::until_ok("the node to be lost", FAILOVER_TIMEOUT, || {
             let refusal = cluster.ctl_refused(&["delete", "node", &dead], b"")?;
             ensure!(
@@ -200,6 +219,7 @@ fn deleted_node_rejoins_as_new_node() -> Result<()> {
             );
             Ok(())
         })?;
+
         cluster.ctl(&["delete", "node", &dead, "--force", "--wait", "--timeout", "30s"])?;
         ensure!(cluster.nodes()?.iter().all(|node| node.name != dead), "node {dead} still exists");
         wait::until_ok("the task to run elsewhere", WAIT_TIMEOUT, || {
@@ -207,6 +227,7 @@ fn deleted_node_rejoins_as_new_node() -> Result<()> {
             ensure!(task.phase == "running" && task.node != dead, "{task:?}");
             Ok(())
         })?;
+
         // The final audit catches any container that the rejoining node fails to remove.
         cluster.up()?;
         ensure!(cluster.nodes()?.len() == 3, "{:?}", cluster.nodes()?);
@@ -221,6 +242,7 @@ fn partitioned_node_stops_task_before_failover() -> Result<()> {
         cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
         let home = cluster.wait_running("counter-0")?.node;
         cluster.ctl(&["local", "cut", &home])?;
+
         wait::until_ok("the task to run elsewhere", FAILOVER_TIMEOUT, || {
             let running = cluster.nodes_running("counter-0")?;
             assert!(running.len() <= 1, "the task runs on several nodes at once: {running:?}");
@@ -230,12 +252,14 @@ fn partitioned_node_stops_task_before_failover() -> Result<()> {
             );
             Ok(())
         })?;
+
         cluster.ctl(&["local", "join", &home])?;
         for _ in 0..40 {
             let running = cluster.nodes_running("counter-0")?;
             ensure!(running.len() <= 1, "the task runs on several nodes at once: {running:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
+
         Ok(())
     })
 }
@@ -256,14 +280,17 @@ fn drain_and_rebalance_restart_no_task() -> Result<()> {
             .map(|task| cluster.start_counter(&task.name, &watcher))
             .collect::<Result<_>>()?;
         cluster.ctl(&["drain", &drained, "--timeout", "60s"])?;
+
         for task in cluster.tasks()? {
             ensure!(task.node != drained && task.restarts == 0, "{task:?}");
         }
+
         check_stays_empty(cluster, &drained)?;
         cluster.ctl(&["uncordon", &drained])?;
         cluster.ctl(&["rebalance", "--timeout", "60s"])?;
         ensure!(cluster.nodes()?.iter().all(|node| node.tasks == 2), "{:?}", cluster.nodes()?);
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
+
         let again = cluster.ctl(&["rebalance"])?;
         ensure!(again.contains("no migrations planned: no task would benefit"), "{again}");
         for client in clients {
@@ -271,6 +298,7 @@ fn drain_and_rebalance_restart_no_task() -> Result<()> {
             let tally = client.stop();
             ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         }
+
         Ok(())
     })
 }
@@ -287,8 +315,10 @@ fn check_stays_empty(cluster: &Cluster, node: &str) -> Result<()> {
         "--timeout",
         "30s",
     ])?;
+
     let nodes = cluster.nodes()?;
     let drained = nodes.iter().find(|n| n.name == node).context("node not found")?;
     ensure!(drained.cordoned && drained.tasks == 0, "{drained:?}");
+
     Ok(())
 }

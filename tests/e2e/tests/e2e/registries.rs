@@ -28,6 +28,7 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
         let host = private.address.to_string();
         let base = Layer::shell()?;
         plain.put_image("shop:1.0", &[&base, &version_layer("one")?])?;
+
         let shop = workload("shop", 3, &format!("{host}/shop:1.0"));
         log_in(cluster, &host, dir.path(), &shop)?;
         expect_failure(
@@ -36,18 +37,21 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
             &shop.replace(":1.0", ":1.1"),
             &["manifest unknown", "similar tags: 1.0"],
         )?;
+
         expect_failure(
             cluster,
             "apply -f -",
             &with_pull_policy(&shop, "never"),
             &["not found on any node"],
         )?;
+
         expect_success(
             cluster,
             "apply -f - --dry-run",
             &shop,
             &["created (dry run)", "would be pulled"],
         )?;
+
         ensure!(
             cluster.ctl(&["get", "workloads", "-o", "name"])?.is_empty(),
             "a rejected or dry-run apply created a workload"
@@ -62,6 +66,7 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
             &with_pull_policy(&shop, "always"),
             &["pulling ", "Mi of ", "created"],
         )?;
+
         wait::until_ok("a task to wait for its image", WAIT_TIMEOUT, || {
             expect_success(cluster, "get tasks", "", &["pulling(", "% of "])
         })?;
@@ -73,6 +78,7 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
             plain.sent_bytes()? < 2 * base.blob.len(),
             "the registry sent the base layer more than once"
         );
+
         let found = sh(
             cluster.dir(),
             &format!("grep -rlsF -D skip --exclude-dir=pins {PASSWORD} . || true"),
@@ -83,6 +89,7 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
         for daemon in cluster.daemon_names().iter() {
             cluster.kill(daemon)?;
         }
+
         cluster.up()?;
         expect_success(
             cluster,
@@ -90,22 +97,26 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
             &workload("more", 3, &format!("{host}/shop:1.0")),
             &["created"],
         )?;
+
         expect_failure(
             cluster,
             &format!("image pull {host}/shop:1.0"),
             "",
             &["failed to connect to the registry"],
         )?;
+
         expect_success(
             cluster,
             &format!("registry logout {host}"),
             "",
             &["other settings were kept"],
         )?;
+
         ensure!(
             !cluster.ctl(&["registry", "list"])?.contains(USER),
             "the credentials remain after logout"
         );
+
         Ok(())
     })
 }
@@ -118,24 +129,28 @@ fn pull_and_push_fail_over_to_another_node() -> Result<()> {
         let host = registry.address;
         registry.put_image("app:1", &[&version_layer("one")?])?;
         expect_success(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
+
         expect_success(
             cluster,
             &format!("local exec node-1 ip route add unreachable {}", host.ip()),
             "",
             &[],
         )?;
+
         expect_failure(
             cluster,
             &format!("image pull {host}/app:1 --node node-1"),
             "",
             &["failed to connect to the registry"],
         )?;
+
         expect_success(
             cluster,
             &format!("image pull {host}/app:1"),
             "",
             &["node-1: ", "trying node-2", "pulled"],
         )?;
+
         expect_success(cluster, &format!("image search {host}/app --tags"), "", &["app:1"])?;
         wait::until_ok("node-1 to get the image and fail to push it", WAIT_TIMEOUT, || {
             expect_success(
@@ -145,6 +160,7 @@ fn pull_and_push_fail_over_to_another_node() -> Result<()> {
                 &["trying node-2", "pushed"],
             )
         })?;
+
         expect_success(
             cluster,
             &format!("local exec node-1 ip route del unreachable {}", host.ip()),
@@ -163,6 +179,7 @@ fn cron_with_pull_always_runs_latest_image() -> Result<()> {
         let host = registry.address;
         expect_success(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
         registry.put_image("app:1", &[&base, &version_layer("one")?])?;
+
         let container = json!({"name": "main", "image": format!("{host}/app:1"), "imagePullPolicy": "always", "command": ["cat", "/version"]});
         let spec = json!({"type": "cron", "cron": {"schedule": "*/2 * * * * *"}, "template": {"containers": [container]}});
         let manifest = json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "tick"}, "spec": spec});
@@ -175,6 +192,7 @@ fn cron_with_pull_always_runs_latest_image() -> Result<()> {
         wait::until_ok("a run to be skipped", WAIT_TIMEOUT, || {
             expect_success(cluster, "get events", "", &["failed to pull"])
         })?;
+
         expect_success(cluster, "delete tick", "", &[])
     })
 }
@@ -187,23 +205,27 @@ fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<(
         manifest,
         &["stdin:11", "is not trusted", "--authority"],
     )?;
+
     expect_success(
         cluster,
         &format!("registry login {host} --authority {}/registry.pem", dir.display()),
         "",
         &[],
     )?;
+
     expect_failure(cluster, "apply -f -", manifest, &["authentication required", "--username"])?;
     let login = format!("registry login {host} -u {USER}");
     expect_failure(cluster, &login, "", &["without a terminal", "--password-stdin"])?;
     expect_failure(cluster, &format!("{login} --password-stdin"), "wrong", &["access denied"])?;
     expect_success(cluster, &format!("{login} --password-stdin"), PASSWORD, &["logged in"])?;
+
     expect_success(cluster, "registry list", "", &[host, USER])
 }
 
 #[test]
 fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
     use RegistryFault::{Corrupt, Fail, IgnoreRange, RateLimit, Stall, Truncate};
+
     with_disks("bad-registry", ONE_NODE, 24, |cluster| {
         let dir = tempfile::tempdir()?;
         let registry = Registry::plain(cluster, dir.path())?;
@@ -211,6 +233,7 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
         let host = front.address;
         let base = Layer::shell()?;
         registry.put_image("app:1", &[&base, &version_layer("one")?])?;
+
         let pull = format!("image pull {host}/app:1");
         expect_failure(
             cluster,
@@ -218,6 +241,7 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
             "",
             &["--plain-http"],
         )?;
+
         expect_success(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
         front.set_faults(&[Corrupt, Corrupt]);
         expect_failure(cluster, &pull, "", &["digest mismatch", "retrying once", "twice"])?;
@@ -226,12 +250,14 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
         front.set_faults(&[Stall]);
         expect_failure(cluster, &format!("{pull} --timeout 1s"), "", &["timed out after 1s"])?;
         registry.put_image("large:1", &[&Layer::from_script("head -c 13M /dev/urandom >file")?])?;
+
         expect_failure(
             cluster,
             &format!("image pull {host}/large:1"),
             "",
             &["needs at least 27 MiB", "image prune"],
         )?;
+
         registry.put_image("swelling:1", &[&Layer::from_script("yes | head -c 30M >file")?])?;
         expect_failure(
             cluster,
@@ -239,6 +265,7 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
             "",
             &["disk is full", "image prune"],
         )?;
+
         wait::until_ok("the image store to be empty", WAIT_TIMEOUT, || {
             let left = sh(
                 &cluster.data_dir("node-1")?.join("images"),
@@ -255,6 +282,7 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
             "",
             &["503", "retrying in 1s", " s without data", "pulled"],
         )?;
+
         let offsets = front.offsets();
         ensure!(
             matches!(offsets[..], [0, 0, 0, 0, cut, stalled] if 0 < cut && cut < stalled),
@@ -269,12 +297,14 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
             "",
             &[],
         )?;
+
         expect_success(
             cluster,
             &format!("registry login gone.invalid --mirror {}:1 --mirror {host}", host.ip()),
             "",
             &[],
         )?;
+
         expect_success(
             cluster,
             "image pull far.invalid/app:1 gone.invalid/app:1",
@@ -294,6 +324,7 @@ fn platforms_signatures_and_tool_interop() -> Result<()> {
         let image = registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let login = format!("registry login {host} --plain-http -u {USER} --password-stdin");
         expect_success(cluster, &login, PASSWORD, &["did not request authentication"])?;
+
         // An image is replicated to three nodes. When the fourth pulls it, the layers come from
         // those nodes, not the registry.
         for node in cluster.node_names() {
@@ -304,6 +335,7 @@ fn platforms_signatures_and_tool_interop() -> Result<()> {
                 &["pulled"],
             )?;
         }
+
         ensure!(
             registry.sent_bytes()? < 2 * base.blob.len(),
             "the registry sent the base layer more than once"
@@ -312,15 +344,18 @@ fn platforms_signatures_and_tool_interop() -> Result<()> {
         check_tool_interop(cluster, &registry, dir.path())?;
         check_signatures(cluster, &registry, &image, dir.path())?;
         expect_success(cluster, &format!("image search {host}/ap"), "", &[&format!("{host}/app")])?;
+
         expect_success(
             cluster,
             &format!("image search --tags {host}/app"),
             "",
             &["app:1", "app:multi"],
         )?;
+
         cluster.apply(&workload("user", 0, "base:1"))?;
         expect_failure(cluster, "image prune", "", &["built:1", "--force"])?;
         expect_success(cluster, "image prune --force", "", &["image/built:1 deleted"])?;
+
         expect_success(cluster, "image inspect base:1", "", &["PATH=/bin"])
     })
 }
@@ -332,16 +367,19 @@ fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Res
     let mut foreign = registry.put_image("app:other", &[&version_layer("foreign")?])?;
     ours["platform"] = json!({ "os": "linux", "architecture": Platform::host().architecture });
     foreign["platform"] = json!({ "os": "linux", "architecture": "s390x" });
+
     let index = |all: &[&Value]| json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": all });
     registry.put_manifest("app:foreign", &index(&[&foreign]))?;
     let both = registry.put_manifest("app:multi", &index(&[&foreign, &ours]))?;
     let name = format!("{}/app", registry.address);
+
     expect_failure(
         cluster,
         &format!("image pull {name}:foreign"),
         "",
         &["available: linux/s390x"],
     )?;
+
     expect_success(cluster, &format!("image pull {name}:multi"), "", &[digest(image)?])?;
     expect_success(
         cluster,
@@ -349,6 +387,7 @@ fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Res
         &workload("pinned", 2, &format!("{name}@{}", digest(&both)?)),
         &[],
     )?;
+
     expect_success(cluster, "exec pinned-1 cat /version", "", &["one"])
 }
 
@@ -360,6 +399,7 @@ fn check_tool_interop(cluster: &Cluster, registry: &Registry, dir: &Path) -> Res
         format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
     std::fs::write(dir.join("storage.conf"), storage)?;
     std::fs::create_dir(dir.join("context"))?;
+
     let dockerfile = "FROM base:1 AS wanted\nARG V\nRUN echo $V >/version\nHEALTHCHECK CMD true\nFROM wanted\nRUN false\n";
     std::fs::write(dir.join("context/Dockerfile"), dockerfile)?;
     let script = format!(
@@ -384,6 +424,7 @@ fn check_tool_interop(cluster: &Cluster, registry: &Registry, dir: &Path) -> Res
     expect_success(cluster, "image history built:1", "", &["echo $V", "a test"])?;
     expect_success(cluster, "image inspect built:1 -o json", "", &["Healthcheck"])?;
     expect_success(cluster, "run --rm loaded:1 cat /version", "", &["two"])?;
+
     expect_success(cluster, &format!("run --rm {host}/copied:1 cat /version"), "", &["two"])
 }
 
@@ -403,6 +444,7 @@ fn check_signatures(
         "",
         &[],
     )?;
+
     let critical = json!({ "type": "cosign container image signature", "image": { "docker-manifest-digest": digest(image)? } });
     let document = json!({ "critical": critical }).to_string();
     let tag = format!("app:{}.sig", digest(image)?.replace(':', "-"));
@@ -411,19 +453,23 @@ fn check_signatures(
             dir,
             &format!("printf %s '{document}' | openssl dgst -sha256 -sign {key} | base64 -w0"),
         )?;
+
         let mut blob = registry.put_blob(
             &tag,
             "application/vnd.dev.cosign.simplesigning.v1+json",
             document.as_bytes(),
         )?;
         blob["annotations"] = json!({ "dev.cosignproject.cosign/signature": signature });
+
         registry.put_artifact(&tag, &json!({}), &[blob])
     };
+
     let pull = format!("image pull {}/app:1", registry.address);
     expect_failure(cluster, &pull, "", &["isn't signed", "other signatures: 0"])?;
     sign("theirs")?;
     expect_failure(cluster, &pull, "", &["isn't signed", "other signatures: 1"])?;
     sign("ours")?;
+
     expect_success(cluster, &pull, "", &["pulled"])
 }
 

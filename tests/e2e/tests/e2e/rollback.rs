@@ -40,9 +40,11 @@ fn failed_rollback_step_is_retried() -> Result<()> {
             expect_phase(&migration, "aborted")?;
             scene.check_outcome(cluster, &migration).with_context(|| format!("{point:?}"))?;
         }
+
         cluster
             .migrate_and_wait("redis-0", &scene.target)
             .context("failed to migrate after the injected failures")?;
+
         scene.finish()
     })
 }
@@ -89,6 +91,7 @@ fn failed_step_after_commit_is_retried() -> Result<()> {
             cluster.audit()?;
             (from, to) = (to, from);
         }
+
         scene.finish()
     })
 }
@@ -108,20 +111,25 @@ fn cancel_works_until_commit() -> Result<()> {
             held.wait_reached().with_context(|| format!("{point:?}"))?;
             cluster.ctl(&["cancel", &name])?;
             drop(held);
+
             let migration = cluster.wait_for_migration(&name)?;
             expect_phase(&migration, "aborted").with_context(|| format!("{point:?}"))?;
             scene.check_outcome(cluster, &migration).with_context(|| format!("{point:?}"))?;
         }
+
         let held =
             cluster.failpoint(&scene.target, FaultPoint::TargetCommitted, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
+
         let stderr = cluster.ctl_refused(&["cancel", &name], b"")?;
         ensure!(stderr.contains("committed"), "{stderr:?} doesn't mention the commit");
         drop(held);
+
         let migration = cluster.wait_for_migration(&name)?;
         expect_phase(&migration, "cleaned")?;
         scene.check_outcome(cluster, &migration)?;
+
         scene.finish()
     })
 }
@@ -135,12 +143,14 @@ fn rollback_waits_for_file_unpacking() -> Result<()> {
         let name = cluster.migrate("redis-0", &scene.target)?;
         writing.wait_reached()?;
         cluster.ctl(&["cancel", &name])?;
+
         // Give the cleanup time to run, in case it wrongly doesn't wait for the unpacking.
         std::thread::sleep(Duration::from_secs(2));
         drop(writing);
         let migration = cluster.wait_for_migration(&name)?;
         expect_phase(&migration, "aborted")?;
         scene.check_outcome(cluster, &migration)?;
+
         scene.finish()
     })
 }
@@ -153,10 +163,12 @@ fn migrate_with_hung_criu(
     let held = cluster.failpoint(&scene.source, FaultPoint::SourceDumping, FaultAction::Pause)?;
     let name = cluster.migrate("redis-0", &scene.target)?;
     held.wait_reached()?;
+
     let criu = process::criu_children(cluster.pid(&scene.source)?);
     let [criu] = criu[..] else {
         anyhow::bail!("expected one CRIU process on {}, found {criu:?}", scene.source)
     };
+
     let processes: Vec<i32> = cluster.processes_of("redis-0")?.into_values().flatten().collect();
     drop(held);
     let started = Instant::now();
@@ -164,6 +176,7 @@ fn migrate_with_hung_criu(
         ensure!(started.elapsed() < WAIT_TIMEOUT, "timed out waiting for CRIU to seize the task");
         std::thread::yield_now();
     }
+
     Ok((name, StoppedProcess::stop(criu)?))
 }
 
@@ -177,6 +190,7 @@ fn cancel_with_hung_criu_thaws_once_criu_resumes() -> Result<()> {
             ensure!(phase.as_ref().is_some_and(|m| m.phase == "frozen"), "{phase:?}");
             Ok(())
         })?;
+
         let counted = scene.client.stats().requests;
         cluster.ctl(&["cancel", &name])?;
         let migration = cluster.wait_for_migration(&name)?;
@@ -187,6 +201,7 @@ fn cancel_with_hung_criu_thaws_once_criu_resumes() -> Result<()> {
         cluster
             .migrate_and_wait("redis-0", &scene.target)
             .context("failed to retry the migration")?;
+
         scene.finish()
     })
 }
@@ -198,8 +213,10 @@ fn restarted_agent_waits_for_orphaned_criu() -> Result<()> {
         let (name, stopped) = migrate_with_hung_criu(cluster, &scene)?;
         cluster.kill(&scene.source)?;
         cluster.up()?;
+
         let migration = cluster.wait_for_migration(&name)?;
         expect_phase(&migration, "aborted")?;
+
         // The restarted agent has tried to thaw the task by now, or is about to.
         let logged = || cluster.log(&scene.source);
         wait::until_ok("the agent to wait for CRIU", WAIT_TIMEOUT, || {
@@ -209,6 +226,7 @@ fn restarted_agent_waits_for_orphaned_criu() -> Result<()> {
             );
             Ok(())
         })?;
+
         drop(stopped);
         scene.check_outcome(cluster, &migration)?;
         scene.finish()
@@ -226,12 +244,15 @@ fn criu_killed_during_restore_aborts_migration() -> Result<()> {
             process::kill_and_wait(restore_pids(cluster, &scene.target)?.1)?;
             cluster.wait_for_exit_on(&scene.target, "redis-0")?;
             drop(held);
+
             let migration = cluster.wait_for_migration(&name)?;
             expect_phase(&migration, "aborted").with_context(|| format!("{point:?}"))?;
+
             // The abort must be caused by CRIU's exit, not by the migration deadline.
             ensure!(migration.failure.contains("exited"), "{point:?}: {}", migration.failure);
             scene.check_outcome(cluster, &migration).with_context(|| format!("{point:?}"))?;
         }
+
         scene.finish()
     })
 }
@@ -246,10 +267,12 @@ fn unreported_criu_exit_aborts_migration() -> Result<()> {
             cluster.failpoint(&scene.target, FaultPoint::TargetRestored, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
+
         let (shim, criu) = restore_pids(cluster, &scene.target)?;
         let stopped = StoppedProcess::stop(shim)?;
         process::kill_and_wait(criu)?;
         drop(held);
+
         // Wait much longer than a commit would take.
         std::thread::sleep(Duration::from_secs(1));
         drop(stopped);
@@ -257,6 +280,7 @@ fn unreported_criu_exit_aborts_migration() -> Result<()> {
         expect_phase(&migration, "aborted")?;
         ensure!(migration.failure.contains("exited"), "{}", migration.failure);
         scene.check_outcome(cluster, &migration)?;
+
         scene.finish()
     })
 }
@@ -272,11 +296,13 @@ fn task_survives_full_run_directory() -> Result<()> {
                 cluster.failpoint(&scene.source, FaultPoint::SourceDumping, FaultAction::Pause)?;
             let name = cluster.migrate("redis-0", &scene.target)?;
             held.wait_reached()?;
+
             let full = FullDisk::of_run_dir(cluster, &scene.source, "redis-0")?;
             let agent = cluster.pid(&scene.source)?;
             if is_killed {
                 cluster.kill(&scene.source)?;
             }
+
             drop(held);
             cluster.up()?;
             let migration = cluster.wait_for_migration(&name)?;
@@ -285,12 +311,15 @@ fn task_survives_full_run_directory() -> Result<()> {
                 .check_outcome(cluster, &migration)
                 .with_context(|| format!("killed: {is_killed}"))?;
             ensure!(is_killed || cluster.pid(&scene.source)? == agent, "the agent exited");
+
             let stdout = cluster
                 .ctl_output(&["migrate", "redis-0", "--to", &scene.target, "--dry-run"], b"")?;
             let stdout = String::from_utf8_lossy(&stdout.stdout);
             ensure!(stdout.contains("in the source agent's run directory"), "{stdout}");
+
             drop(full);
         }
+
         cluster.migrate_and_wait("redis-0", &scene.target)?;
         scene.finish()
     })
@@ -306,9 +335,11 @@ fn restarted_agent_waits_for_resuming_task() -> Result<()> {
             cluster.failpoint(&scene.target, FaultPoint::TargetResuming, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
+
         let (shim, criu) = restore_pids(cluster, &scene.target)?;
         let stopped = StoppedProcess::stop(criu)?;
         drop(held);
+
         let instance = format!("redis-0@{}", cluster.task("redis-0")?.epoch);
         let record = format!("/proc/{shim}/root/run/dray/containers/{instance}/state.json");
         wait::until_ok("the shim to ask CRIU to resume the task", WAIT_TIMEOUT, || {
@@ -316,13 +347,16 @@ fn restarted_agent_waits_for_resuming_task() -> Result<()> {
             ensure!(state["phase"] == "restoring" && state["held"].is_null(), "{state}");
             Ok(())
         })?;
+
         cluster.kill(&scene.target)?;
         cluster.up()?;
         cluster.wait_for_silent_instance(&scene.target)?;
         drop(stopped);
+
         let migration = cluster.wait_for_migration(&name)?;
         expect_phase(&migration, "cleaned")?;
         scene.check_outcome(cluster, &migration)?;
+
         scene.finish()
     })
 }

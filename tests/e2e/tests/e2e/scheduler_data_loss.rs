@@ -21,12 +21,14 @@ fn replace_files(from: Option<&Path>, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     fs::remove_dir_all(to)?;
     fs::create_dir(to)?;
+
     for file in from.map(Path::read_dir).transpose()?.into_iter().flatten() {
         let file = file?;
         if file.path().is_file() {
             fs::copy(file.path(), to.join(file.file_name()))?;
         }
     }
+
     Ok(())
 }
 
@@ -44,11 +46,13 @@ fn restore(cluster: &Cluster, backup: Option<&str>) -> Result<()> {
     for scheduler in SCHEDULERS.iter() {
         cluster.kill(scheduler)?;
     }
+
     for scheduler in SCHEDULERS {
         let backup = backup.map(|name| cluster.dir().join(name).join(scheduler));
         replace_files(backup.as_deref(), &cluster.data_dir(scheduler)?)?;
         cluster.ctl(&["local", "start", scheduler])?;
     }
+
     Ok(())
 }
 
@@ -84,6 +88,7 @@ fn wiped_schedulers_keep_containers_and_images() -> Result<()> {
             cluster,
             &["leader", &format!("{}: the node belongs to cluster", task.node)],
         )?;
+
         wait::until_ok("the restarted agent to contact the new cluster", WAIT_TIMEOUT, || {
             ensure!(
                 cluster.log(&task.node)?.contains("but the scheduler belongs to cluster"),
@@ -104,10 +109,12 @@ fn wiped_schedulers_keep_containers_and_images() -> Result<()> {
             "--timeout",
             "60s",
         ])?;
+
         ensure!(cluster.processes_of("redis-0")? == processes, "the task's processes changed");
         client.wait_for_progress(WAIT_TIMEOUT)?;
         let tally = client.stop();
         ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
+
         Ok(())
     })
 }
@@ -118,12 +125,14 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
         cluster.import("redis")?;
         cluster.import("busybox")?;
         cluster.apply(&redis(1, "20s"))?;
+
         let source = cluster.wait_running("redis-0")?.node;
         let target = other_node(cluster, &source)?;
         back_up(cluster, "old")?;
         cluster.migrate_and_wait("redis-0", &target)?;
         cluster.apply(&shell("newer", 1, IDLE_SCRIPT).replace("        resources:", VOLUME))?;
         cluster.wait_running("newer-0")?;
+
         let client = cluster.start_counter("redis-0", &source)?;
         let processes = || {
             Ok::<_, anyhow::Error>([
@@ -136,10 +145,12 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
         restore(cluster, Some("old"))?;
         let restored = Instant::now();
         wait_for_unhealthy_status(cluster, &["ON HOLD", &format!("{target} has seen entry")])?;
+
         let refusal =
             cluster.ctl_refused(&["scale", "workload", "redis", "--replicas", "2"], b"")?;
         ensure!(refusal.contains("on hold"), "{refusal}");
         cluster.wait_for_output(&["get", "tasks"], "warning: the cluster is on hold")?;
+
         // Stay on hold for longer than a lease lasts.
         while restored.elapsed() < Duration::from_secs(12) {
             client
@@ -148,6 +159,7 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
             ensure!(processes()? == before, "the tasks' processes changed");
             std::thread::sleep(Duration::from_millis(250));
         }
+
         follow_runbook(cluster, "Resume a cluster on hold")?;
         cluster.ctl(&[
             "scale",
@@ -159,12 +171,14 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
             "--timeout",
             "60s",
         ])?;
+
         let tally = client.stop();
         ensure!(
             tally.errors.is_empty() && processes()? == before,
             "processes changed, or client errors: {:?}",
             tally.errors
         );
+
         Ok(())
     })
 }
@@ -217,6 +231,7 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s").replace("        resources:", VOLUME))?;
         cluster.apply(&redis(1, "20s").replace("{ name: redis }", "{ name: deleted }"))?;
+
         let mut node = cluster.wait_running("redis-0")?.node;
         cluster.wait_running("deleted-0")?;
         let client = cluster.start_counter("redis-0", &node)?;
@@ -226,13 +241,16 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
             node = other_node(cluster, &node)?;
             cluster.migrate_and_wait("redis-0", &node)?;
         }
+
         cluster.ctl(&["delete", "workload", "deleted"])?;
         cluster.import("busybox")?;
         cluster.apply(&dray_e2e::shop::pool("10.77.0.150"))?;
+
         let newer = shell("newer", 1, IDLE_SCRIPT).replace("        resources:", VOLUME)
             + "  floatingIP: auto\n";
         cluster.apply(&newer)?;
         cluster.wait_running("newer-0")?;
+
         let processes =
             || anyhow::Ok([cluster.processes_of("redis-0")?, cluster.processes_of("newer-0")?]);
         let before = processes()?;
@@ -249,10 +267,12 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
         ] {
             ensure!(shown.contains(expected), "{expected:?} is missing in:\n{shown}");
         }
+
         follow_runbook(cluster, "Resume a cluster on hold")?;
         cluster.apply(&dray_e2e::shop::pool("10.77.0.150-10.77.0.151"))?;
         let applied = cluster.ctl_with_stdin(&["apply", "-f", "-"], newer.as_bytes())?;
         ensure!(applied.contains("unchanged"), "{applied}");
+
         cluster.ctl(&[
             "scale",
             "workload",
@@ -263,10 +283,12 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
             "--timeout",
             "60s",
         ])?;
+
         ensure!(
             processes()? == before && cluster.nodes_running("deleted-0")?.is_empty(),
             "the tasks have changed"
         );
+
         let volumes: Vec<String> =
             cluster.volumes()?.into_iter().map(|volume| volume.name).collect();
         ensure!(volumes == ["newer-0/data", "newer-1/data", "redis-0/data"], "{volumes:?}");
@@ -275,6 +297,7 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
         client.wait_for_progress(WAIT_TIMEOUT)?;
         let tally = client.stop();
         ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
+
         Ok(())
     })
 }
@@ -352,6 +375,7 @@ fn follow_runbook(cluster: &Cluster, heading: &str) -> Result<String> {
         cluster.dir().join("cluster.key"),
         cluster.ctl(&["cluster", "key"]).unwrap_or_default(),
     )?;
+
     for line in section.lines().filter_map(|line| line.strip_prefix("    clusterctl ")) {
         let code = printed.rsplit("--confirm ").next().and_then(|rest| rest.split('`').next());
         let line = line.replace("CODE", code.unwrap_or_default());
@@ -361,12 +385,14 @@ fn follow_runbook(cluster: &Cluster, heading: &str) -> Result<String> {
             .current_dir(cluster.dir())
             .output()?;
         printed += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
+
         let is_preview = comment.contains("changes nothing");
         ensure!(
             output.status.code() == Some(is_preview.into()) && !printed.contains("error:"),
             "`{command}` failed:\n{printed}"
         );
     }
+
     ensure!(!printed.is_empty(), "{heading} has no commands");
     Ok(printed)
 }

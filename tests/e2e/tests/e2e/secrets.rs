@@ -100,6 +100,7 @@ fn check_no_leak(cluster: &Cluster, home: &str, other: &str) -> Result<()> {
         !find_secret_files(cluster, home, 0, "/run/dray/secrets")?.is_empty(),
         "the search doesn't find secrets even where they are stored"
     );
+
     let disks = cluster.dir().display().to_string();
     let public = "/run/dray /run/dray/secrets/*/*/* /proc/*/cmdline /proc/*/environ";
     for (daemon, user, paths) in [(home, 65534, public), (other, 0, "/run/dray"), (home, 0, &disks)]
@@ -107,12 +108,14 @@ fn check_no_leak(cluster: &Cluster, home: &str, other: &str) -> Result<()> {
         let files = find_secret_files(cluster, daemon, user, paths)?;
         ensure!(files.is_empty(), "user {user} on {daemon} can read a secret in {files}");
     }
+
     for kind in ["secrets", "workloads", "tasks", "events"] {
         ensure!(
             !cluster.ctl(&["get", kind, "-o", "json"])?.contains(SECRET_PREFIX),
             "`get {kind}` shows a secret"
         );
     }
+
     Ok(())
 }
 
@@ -129,6 +132,7 @@ fn deploy_shop(cluster: &Cluster) -> Result<()> {
     );
     store_secret(cluster, "create", "password", "first")?;
     store_secret(cluster, "set", "key", "short")?;
+
     for is_first in [true, false] {
         let message = String::from_utf8(
             cluster
@@ -137,6 +141,7 @@ fn deploy_shop(cluster: &Cluster) -> Result<()> {
         )?;
         ensure!(message.contains("API_TOKEN looks like a password") == is_first, "{message}");
     }
+
     Ok(())
 }
 
@@ -149,6 +154,7 @@ fn secrets_migrate_update_in_place_and_never_leak() -> Result<()> {
         let all = "echo $PASSWORD $(cat /data/key) $(stat -c %a:%u /data/key) $(cat /etc/site/*)";
         wait_for_output(cluster, all, "first short 400:1000 onetwo")?;
         wait_for_output(cluster, "chmod 600 /data/key 2>/dev/null || echo read-only", "read-only")?;
+
         let as_root = cluster.ctl(&[
             "exec",
             "-u0",
@@ -168,6 +174,7 @@ fn secrets_migrate_update_in_place_and_never_leak() -> Result<()> {
         store_secret(cluster, "set", "key", "much-longer")?;
         cluster.ctl(&["config", "set", "site", "--replace", "--from-literal", "a=three"])?;
         wait_for_output(cluster, all, "first much-longer 400:1000 three")?;
+
         let refused = format!("{:#?}", cluster.migrate_and_wait("shop-0", &home).map(drop));
         ensure!(refused.contains("/etc/site/a open, which was replaced"), "{refused}");
         wait_for_output(cluster, "kill $(cat /tmp/holder)", "")?;
@@ -186,6 +193,7 @@ fn secrets_migrate_update_in_place_and_never_leak() -> Result<()> {
             find_secret_files(cluster, &home, 0, "/run/dray")?.is_empty(),
             "a secret remains on the node after its task was deleted"
         );
+
         cluster.ctl(&["secret", "rm", "db"]).map(drop)
     })
 }
@@ -208,6 +216,7 @@ fn secret_change_rolls_out_and_bad_value_rolls_back() -> Result<()> {
         wait_for_output(cluster, own, "PASSWORD=second")?;
         cluster.apply("{apiVersion: dray/v1, kind: Namespace, metadata: {name: p}}")?;
         cluster.ctl(&["-n", "p", "secret", "create", "s-env", "--from-literal", "a=b"])?;
+
         let project = b"{name: p, services: {s: {image: 'busybox:1', environment: {PASSWORD: x}}}}";
         for verb in ["apply", "delete"] {
             let refused = cluster.ctl_refused(&[verb, "-f", "-"], project)?;
@@ -216,6 +225,7 @@ fn secret_change_rolls_out_and_bad_value_rolls_back() -> Result<()> {
                 "{refused}"
             );
         }
+
         ensure!(cluster.ctl(&["secret", "show", "db/password"])? == format!("{SECRET_PREFIX}bad"));
         Ok(())
     })

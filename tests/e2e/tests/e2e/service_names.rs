@@ -46,11 +46,13 @@ fn server_preferring_mptcp_migrates() -> Result<()> {
             );
             Ok(())
         })?;
+
         cluster.migrate_and_wait("go-0", &other_node(cluster, &home)?)?;
         // MPTCP must also be disabled in the network namespace on the target.
         let setting = "print(open('/proc/sys/net/mptcp/enabled').read().strip())";
         let enabled = cluster.ctl_output(&["exec", "go-0", "--", "python3", "-c", setting], b"")?;
         ensure!(enabled.stdout != b"1\n", "MPTCP is on after the migration");
+
         Ok(())
     })
 }
@@ -73,6 +75,7 @@ fn service_ip_is_stable_regardless_of_readiness() -> Result<()> {
             shell("proxy", 1, COUNTER_SCRIPT)
         ))?;
         cluster.wait_running("proxy-0")?;
+
         let lookup = "nslookup -type=a backend | awk '/^Address/ { last = $2 } END { print last }'";
         wait_for_output(cluster, "wget -qO- http://backend/", "hello")?;
         let kept = in_proxy(cluster, lookup)?;
@@ -87,6 +90,7 @@ fn service_ip_is_stable_regardless_of_readiness() -> Result<()> {
         cluster.apply(&api)?;
         wait_for_output(cluster, &format!("wget -qO- http://{kept}/ || echo refused"), "refused")?;
         wait_for_output(cluster, &lookup.replace("backend", "backend 127.0.0.11"), &kept)?;
+
         wait_for_output(cluster, lookup, &kept)
     })
 }
@@ -104,6 +108,7 @@ fn port_conflicts_use_current_listeners() -> Result<()> {
             )
             .replace("command:", &ports)
         };
+
         let listen =
             || in_netns(&cluster.netns("node-2")?, || Ok(TcpListener::bind("0.0.0.0:8099")?));
         let listener = listen()?;
@@ -111,6 +116,7 @@ fn port_conflicts_use_current_listeners() -> Result<()> {
         ensure!(refused.contains("port 8099 is already in use on node-2"), "{refused}");
         drop(listener);
         cluster.apply(&publishing(8099))?;
+
         let _later_listener = listen()?;
         cluster.ctl(&["scale", "--no-wait", "dns", "--replicas", "2"])?;
 
@@ -120,6 +126,7 @@ fn port_conflicts_use_current_listeners() -> Result<()> {
         cluster.apply(&shell("proxy", 1, COUNTER_SCRIPT))?;
         cluster.wait_running("proxy-0")?;
         cluster.apply(&publishing(53))?;
+
         let node = cluster.member("node-2")?.underlay();
         wait_for_output(cluster, &format!("wget -qO- http://{node}:53/"), "hello")?;
         wait_for_output(cluster, "wget -qO- http://dns/", "hello")

@@ -253,6 +253,7 @@ fn manifest(function: &str, limit: Option<&str>) -> String {
         "command": ["/usr/bin/python3", "-Bc", include_str!("side_effects.py"), function],
         "resources": {"requests": {"memory": "8Mi"}, "limits": {"memory": limit}},
     });
+
     let spec = json!({
         "migration": {"engine": "criu", "downtimeBudget": "5s", "allowFileRenumbering": true},
         "template": {"terminationGracePeriod": "0s", "restart": {"mode": "never"}, "containers": [container]},

@@ -25,6 +25,7 @@ fn soak(name: &'static str, engine: &str) -> Result<()> {
     };
     let tally = soak.run(&mut |_| {})?;
     println!("{}\n{}", tally.table(), tally.summary());
+
     let failures =
         tally.failures.iter().map(|failure| format!("seed {}: {}", failure.seed, failure.message));
     let failures: Vec<_> = failures.collect();
@@ -34,5 +35,6 @@ fn soak(name: &'static str, engine: &str) -> Result<()> {
         failures.join("\n"),
         soak.output_dir.display()
     );
+
     Ok(())
 }

@@ -103,6 +103,7 @@ fn attach_and_unread_input_survive_migration() -> Result<()> {
                     $b >&2; read c; exit $c";
         cluster.ctl(&["run", "-di", "--name", "pipe", "busybox:1", "sh", "-c", slow])?;
         cluster.wait_running("box-0")?;
+
         let waiting = cluster
             .command(&["wait", "box-0", "--timeout", "5m"])?
             .stdout(Stdio::piped())
@@ -120,6 +121,7 @@ fn attach_and_unread_input_survive_migration() -> Result<()> {
             .type_and_expect_exit("echo result > /out; exit $x\n", 6)?;
         ensure!(waiting.wait_with_output()?.stdout == b"6\n", "`wait` printed the wrong exit code");
         check_contains(&ctl(cluster, "logs box-0")?, "is 42")?;
+
         // The files of an exited task can still be read.
         check_contains(&ctl(cluster, "cp box-0:/out -")?, "result\n")?;
         check_contains(&ctl(cluster, "diff box-0")?, "A /out")?;
@@ -133,6 +135,7 @@ fn attach_and_unread_input_survive_migration() -> Result<()> {
         sh(cluster, "pipe-0", "touch /go")?;
         pipe.type_and_expect("", "got two")?;
         pipe.type_and_expect_exit("9\n", 9)?;
+
         ctl(cluster, "delete workload box pipe --wait").map(drop)
     })
 }
@@ -144,6 +147,7 @@ fn cp_stays_in_container_and_commit_omits_secrets() -> Result<()> {
         cluster.apply(
             "{apiVersion: dray/v1, kind: Secret, metadata: {name: shop}, data: {key: hunter2}}",
         )?;
+
         let fields = [
             "env: [{ name: KEY, secret: shop/key }]",
             "files: [{ path: /keys/shop, secret: shop/key }]",
@@ -153,6 +157,7 @@ fn cp_stays_in_container_and_commit_omits_secrets() -> Result<()> {
         cluster.wait_running("box-0")?;
         check_commit(cluster)?;
         check_cp(cluster)?;
+
         ctl(cluster, "delete workload box mover --volumes --wait").map(drop)
     })
 }
@@ -162,6 +167,7 @@ fn check_commit(cluster: &Cluster) -> Result<()> {
         "grep -q $KEY /keys/shop; rm -r /srv/www /etc/group; mkdir /srv/www; echo new > /srv/www/a
         chown 7:8 /srv/www/a; ln /srv/www/a /srv/b; touch /data/x /dev/shm/x";
     sh(cluster, "box-0", script)?;
+
     let changes = ctl(cluster, "diff box-0")?;
     let expected =
         "C /etc\nD /etc/group\nC /srv\nA /srv/b\nC /srv/www\nA /srv/www/a\nD /srv/www/index.html\n";
@@ -169,21 +175,25 @@ fn check_commit(cluster: &Cluster) -> Result<()> {
     check_rejected(cluster, "commit box-0 NO:NAME:", "NO:NAME:")?;
     ensure!(cluster.task("box-0")?.ready, "a failed commit left the task paused");
     ctl(cluster, "commit box-0 mine:1")?;
+
     let inspect = "echo key=$KEY; find /srv /keys /data /etc/group -type f 2>&- | sort; stat -c \
                    %u:%g:%h /srv/b";
     let seen = cluster.ctl(&["run", "--rm", "mine:1", "sh", "-c", inspect])?;
     ensure!(seen == "key=\n/srv/b\n/srv/www/a\n7:8:2\n", "{seen}");
+
     // The files of a renamed directory stay in the old image's layers, and must still end up in the
     // new image.
     let script =
         "mv /srv /old; rm /old/b; mkdir /new; mv /old /new/srv; mv /new/srv/www /new/srv/web";
     cluster.ctl(&["run", "--name", "mover", "mine:1", "sh", "-ec", script])?;
+
     let changes = ctl(cluster, "diff mover-0")?;
     ensure!(
         changes == "A /new\nA /new/srv\nA /new/srv/web\nA /new/srv/web/a\nD /srv\n",
         "{changes}"
     );
     ctl(cluster, "commit mover-0 mine:2")?;
+
     let seen = ctl(cluster, "run --rm mine:2 grep -r new /new")?;
     ensure!(seen == "/new/srv/web/a:new\n", "{seen}");
     Ok(())
@@ -197,17 +207,20 @@ fn check_cp(cluster: &Cluster) -> Result<()> {
     fs::write(dir.path().join("tree/large"), &large)?;
     sh(cluster, "box-0", &format!("rm $(which tar); mkdir -p {here}; ln -s /../..{here} /trap"))?;
     ctl(cluster, &format!("cp {here}/tree box-0:/data"))?;
+
     sh(
         cluster,
         "box-0",
         "test -O /data/tree/large; chmod 4755 /data/tree/large; mkfifo /data/tree/fifo",
     )?;
+
     ctl(cluster, &format!("cp box-0:/data/tree {here}/back"))?;
     let back = dir.path().join("back/large");
     ensure!(
         fs::read(&back)? == large && back.metadata()?.mode() & 0o7777 == 0o755,
         "the file has the wrong content or mode after copying it in and out"
     );
+
     // The symlink's target is also a path on the node, but must resolve inside the container.
     check_rejected(cluster, "cp box-0:/trap/tree -", "No such file")?;
     ctl(cluster, "cp /etc/passwd box-0:/trap/planted")?;
@@ -216,6 +229,7 @@ fn check_cp(cluster: &Cluster) -> Result<()> {
     check_rejected(cluster, "cp -L box-0:/proc/self/exe -", "No such file")?;
     check_rejected(cluster, &format!("cp {here}/tree box-0:/no/such"), "/no/such: No such file")?;
     check_rejected(cluster, &format!("cp {here}/none box-0:/"), "none: No such file")?;
+
     check_rejected(cluster, "cp -c other box-0:/etc -", "has no container")
 }
 
@@ -236,12 +250,14 @@ fn paused_task_stays_frozen_until_unpaused_or_stopped() -> Result<()> {
         let side = format!(
             "      - {{ name: side, image: busybox:1, args: [sh, -c, {COUNTER_SCRIPT:?}] }}\n    restart:"
         );
+
         let probe = "healthcheck: { http: { port: 80, path: / }, interval: 1s, timeout: 1s }";
         cluster.apply(
             &with_fields("web", &script, &[probe, VOLUME])
                 .replace("terminationGracePeriod: 1s", "terminationGracePeriod: 60s")
                 .replace("    restart:", &side),
         )?;
+
         cluster.wait_running("web-0")?;
         ctl(cluster, "wait web-0 --for ready --timeout 1m")?;
         let used = first_item(cluster, "stats web --no-stream")?;
@@ -253,6 +269,7 @@ fn paused_task_stays_frozen_until_unpaused_or_stopped() -> Result<()> {
         for line in ["migrate --no-wait web-0", "checkpoint create web-0", "exec web-0 true"] {
             check_rejected(cluster, line, "is paused")?;
         }
+
         let log = ctl(cluster, "logs web-0 -c side")?;
         restart_agent(cluster, "web-0")?;
         let init = first_item(cluster, "top web-0")?;
@@ -279,6 +296,7 @@ fn paused_task_stays_frozen_until_unpaused_or_stopped() -> Result<()> {
         ctl(cluster, "pause web-0")?;
         ctl(cluster, "scale web --replicas 0")?;
         ctl(cluster, "scale web --replicas 1")?;
+
         // The paused task was thawed, so that it could shut down gracefully.
         check_contains(&sh(cluster, "web-0", "cat /data/last")?, "bye")?;
         ctl(cluster, "delete workload web --volumes --wait").map(drop)
@@ -295,10 +313,12 @@ fn check_edit(cluster: &Cluster) -> Result<()> {
             .env("VISUAL", editor)
             .env("TMPDIR", drafts.path())
             .output()?;
+
         ensure!(
             (done.status.success(), fs::read_dir(&drafts)?.count()) == (succeeds, kept),
             "{editor}: {done:?}"
         );
     }
+
     check_contains(&ctl(cluster, "get workload web -o yaml")?, "96Mi")
 }

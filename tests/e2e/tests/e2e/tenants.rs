@@ -58,6 +58,7 @@ impl<'a> User<'a> {
             "--ca",
             &self.ca,
         ];
+
         self.cluster.ctl_with_stdin(&[&prefix, arguments].concat(), input.as_bytes())
     }
 
@@ -252,6 +253,7 @@ fn console_link_is_no_admin(cluster: &Cluster) -> Result<()> {
         let output = curl.arg(format!("{origin}/v1/{path}")).output()?;
         ensure!(output.stdout == expected.as_bytes(), "{path}: {output:?}");
     }
+
     Ok(())
 }
 

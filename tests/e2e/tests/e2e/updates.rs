@@ -64,11 +64,13 @@ fn crashing_release_rolls_back_after_one_task() -> Result<()> {
         ensure!(stderr.contains("revision 2 failed; replaced by revision 3"), "{stderr}");
         ensure!(stderr.contains("task/web-2") && stderr.contains("| no such database"), "{stderr}");
         check_last_task_rolled_back(cluster, &before)?;
+
         let history = cluster.ctl(&["rollout", "history", "web"])?;
         ensure!(
             history.contains("rollback to 1") && history.contains("no such database"),
             "{history}"
         );
+
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
@@ -88,6 +90,7 @@ fn late_failing_release_rolls_back() -> Result<()> {
             "{stderr}"
         );
         check_last_task_rolled_back(cluster, &before)?;
+
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
@@ -133,6 +136,7 @@ fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
         };
         apply_and_wait(cluster, &release("first"))?;
         cluster.apply(&release("second"))?;
+
         wait::until("the rolling update to finish", WAIT_TIMEOUT, || {
             let tasks = cluster.tasks()?;
             let ready = tasks.iter().filter(|task| task.ready).count();
@@ -140,10 +144,12 @@ fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
             assert!(ready >= 2, "only {ready} tasks are ready: {tasks:?}");
             Ok((tasks.len() == 2 && tasks.iter().all(|task| task.epoch > 1)).then_some(()))
         })?;
+
         ensure!(
             cluster.ctl(&["logs", "web-0"])?.contains("second"),
             "the first release still runs"
         );
+
         Ok(())
     })
 }
@@ -154,12 +160,14 @@ fn limits_and_grace_period_update_in_place() -> Result<()> {
         cluster.import("busybox")?;
         let manifest = shell("web", 1, HEALTHY_SCRIPT);
         apply_and_wait(cluster, &manifest)?;
+
         let before = cluster.task("web-0")?;
         let quota = cluster.cpu_quota("web-0")?;
         let changed = manifest
             .replace("limits: {", "limits: { cpu: 250m,")
             .replace("terminationGracePeriod: 1s", "terminationGracePeriod: 2s");
         apply_and_wait(cluster, &changed)?;
+
         wait::until_ok("the new CPU limit to be applied", WAIT_TIMEOUT, || {
             let now = cluster.cpu_quota("web-0")?;
             ensure!(
@@ -168,6 +176,7 @@ fn limits_and_grace_period_update_in_place() -> Result<()> {
             );
             Ok(())
         })?;
+
         let after = cluster.task("web-0")?;
         ensure!(after.epoch == before.epoch, "{before:?} became {after:?}");
         Ok(())
@@ -187,18 +196,22 @@ fn hooks_run_after_the_start_and_before_the_signal() -> Result<()> {
           preStop: {{ exec: {{ command: [sh, -c, 'sleep 1; echo preStop >>/data/log; exit 3'] }} }}
         resources:"
             );
+
             let script = "trap 'echo signal >>/data/log; exit 0' TERM; while sleep 0.1; do :; done";
             let manifest = shell("web", 1, script).replace("        resources:", &hooks);
             manifest.replace("terminationGracePeriod: 1s", "terminationGracePeriod: 20s")
                 + "  update: { minReady: 0s }\n"
         };
+
         let log = || cluster.ctl(&["exec", "web-0", "--", "cat", "/data/log"]);
         apply_and_wait(cluster, &release("sleep 1; echo postStart >>/data/log"))?;
         ensure!(log()? == "postStart\n", "the task was ready before its hook had ended");
+
         let other = if cluster.task("web-0")?.node == "node-1" { "node-2" } else { "node-1" };
         cluster.migrate_and_wait("web-0", other)?;
         cluster.ctl(&["restart", "web", "--wait", "--timeout", "90s"])?;
         ensure!(log()? == "postStart\npreStop\nsignal\npostStart\n", "{}", log()?);
+
         let events = cluster.events()?;
         ensure!(
             events
@@ -206,6 +219,7 @@ fn hooks_run_after_the_start_and_before_the_signal() -> Result<()> {
                 .any(|event| event.object == "task/web-0" && event.reason == "PreStopFailed"),
             "{events:?}"
         );
+
         let stderr = apply_failing(cluster, &release("echo no cache; exit 1"))?;
         ensure!(stderr.contains("postStart: `sh` exited with code 1: no cache"), "{stderr}");
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "60s"]).map(drop)

@@ -27,6 +27,7 @@ fn corruptions_for(row: Row) -> Vec<ImageCorruption> {
         (image, from, to)
     };
     let text = |image, from: &str, to: &str| (image, from.into(), to.into());
+
     match row {
         Row::Processes => vec![field("pstree", 3, 2, 1)],
         Row::Names => vec![text("core-2.", "stranger", "somebody")],
@@ -70,6 +71,7 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
             .into_iter()
             .find(|node| *node != home)
             .context("no second node")?;
+
         let baseline = next_report(cluster)?;
         ensure!(
             baseline.contains("((2, 54321, 54321), b'(1, 0, 0)', (2, 54321, 54321))"),
@@ -87,6 +89,7 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
                 FaultPoint::TargetReceived,
                 corruptions_for(row),
             )?)?;
+
             let named = moved
                 .failure
                 .split_once("the migration would change the task: ")
@@ -97,10 +100,12 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
                 "{row:?}: the migration wasn't rolled back"
             );
         }
+
         for target in [&away, &home] {
             cluster.migrate_and_wait(TASK, target)?;
             next_report(cluster)?;
         }
+
         let changed =
             log_lines_with_prefix(cluster, "has: ")?.into_iter().find(|has| *has != baseline);
         ensure!(
@@ -109,6 +114,7 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
         );
         cluster.ctl(&["exec", TASK, "--", "python3", "-c", "import os; os.kill(1, 10)"])?;
         next_report(cluster)?;
+
         let events = log_lines_with_prefix(cluster, "inotify: ")?;
         ensure!(events == ["(-1, 16384)"], "the unread event must become an overflow: {events:?}");
 
@@ -122,20 +128,24 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
             FaultPoint::TargetJoining,
             forgery,
         )?)?;
+
         ensure!(
             forged.failure.contains("outside of its sandbox: process 2 has capabilities"),
             "{forged:?}"
         );
+
         let moved = cluster.wait_for_migration(&migrate_with_corruption(
             cluster,
             &away,
             FaultPoint::TargetReceived,
             corruptions_for(Row::Names),
         )?)?;
+
         ensure!(
             cluster.wait_running(TASK)?.node == away && next_report(cluster)? == baseline,
             "the migration should succeed with verify = security: {moved:?}"
         );
+
         Ok(())
     })
 }
@@ -170,15 +180,18 @@ fn ownerless_connections_are_drained_or_reported() -> Result<()> {
                 Ok(cluster.ctl(&["logs", task])?.contains(text).then_some(()))
             })
         };
+
         cluster.import("python")?;
         cluster.apply(&manifest::python("subject", EARLY_CLOSE_SERVER))?;
         prints(TASK, "listens")?;
+
         let server = cluster.wait_running(TASK)?;
         let away = cluster
             .node_names()
             .into_iter()
             .find(|node| *node != server.node)
             .context("no second node")?;
+
         cluster.apply(&manifest::python(
             "client",
             &SLOW_CLIENT.replace("SERVER", &server.ip.to_string()),
@@ -193,6 +206,7 @@ fn ownerless_connections_are_drained_or_reported() -> Result<()> {
             refused.failure.contains("1 Unix socket connections not yet accepted"),
             "{refused:?}"
         );
+
         Ok(())
     })
 }
@@ -209,6 +223,7 @@ while True:
         os.sched_setaffinity(0, [cpu]), time.sleep(0.05)
         print('cpu:', libc.sched_getcpu() == cpu)
     os.sched_setaffinity(0, cpus)";
+
     with_cluster("allow-rseq", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let asks = manifest::python("subject", SCRIPT)
@@ -218,17 +233,20 @@ while True:
         for node in cluster.node_names() {
             cluster.ctl(&["label", "node", &node, "rseq=allowed"])?;
         }
+
         cluster
             .apply(&asks.replace("template: {", "template: { nodeSelector: {rseq: allowed},"))?;
         let checks = || log_lines_with_prefix(cluster, "cpu: ");
         wait::until("the script to start", WAIT_TIMEOUT, || Ok(checks()?.pop()))?;
         cluster.ctl(&["migrate", TASK, "--wait"])?;
+
         let before = checks()?.len();
         let after = wait::until("more checks", WAIT_TIMEOUT, || {
             Ok(Some(checks()?).filter(|all| all.len() > before + 8))
         })?;
         ensure!(log_lines_with_prefix(cluster, "size: ")? == ["True"], "glibc couldn't register");
         ensure!(after[before + 2..].iter().all(|check| check == "True"), "{after:?}");
+
         Ok(())
     })
 }
@@ -242,11 +260,13 @@ fn rseq_cannot_hijack_injected_syscalls() -> Result<()> {
             Ok(log_lines_with_prefix(cluster, "rseq: ")?.pop())
         })?;
         cluster.ctl(&["migrate", TASK, "--wait"])?;
+
         ensure!(
             log_lines_with_prefix(cluster, "rseq: ")? == ["38"]
                 && cluster.wait_running(TASK)?.restarts == 0,
             "the script hijacked an injected syscall, or was restarted"
         );
+
         Ok(())
     })
 }
@@ -267,6 +287,7 @@ fn migrate_with_corruption(
     let pause = cluster.failpoint(target, point, FaultAction::Pause)?;
     let migration = cluster.migrate(TASK, target)?;
     pause.wait_reached()?;
+
     let dumps = fs::read_dir(format!("/proc/{}/root/run/dray/checkpoints", cluster.pid(target)?))?;
     let images: Vec<_> =
         dumps.flatten().flat_map(|dump| fs::read_dir(dump.path())).flatten().flatten().collect();
@@ -282,11 +303,14 @@ fn migrate_with_corruption(
             !offsets.is_empty(),
             "image {name} doesn't contain the bytes to corrupt: {from:x?}"
         );
+
         for at in offsets {
             bytes[at..at + from.len()].copy_from_slice(&to);
         }
+
         fs::write(image.path(), bytes)?;
     }
+
     Ok(migration)
 }
 

@@ -113,19 +113,23 @@ fn task_migrates_off_node_with_full_disk() -> Result<()> {
             &shell("db", 1, "echo kept >/data/file; sync -f /data; echo synced; exec sleep 9999")
                 .replace("resources:", volume),
         )?;
+
         let home = cluster.wait_running("db-0")?.node;
         wait_for_output(cluster, "logs db-0", "synced")?;
         let full = FullDisk::of(&cluster.data_dir(&home)?)?;
         wait_for_output(cluster, "get nodes", "DiskPressure")?;
         cluster.apply(&shell("web", 2, "exec sleep 9999"))?;
+
         ensure!(
             cluster.wait_running("web-0")?.node != home
                 && cluster.wait_running("web-1")?.node != home,
             "a task was placed on the node with disk pressure"
         );
+
         cluster.ctl(&["migrate", "db-0", "--wait"])?;
         wait_for_output(cluster, "exec db-0 -- cat /data/file", "kept")?;
         drop(full);
+
         wait_for_output(cluster, "get events", "NoDiskPressure")
     })
 }
@@ -147,12 +151,15 @@ fn compose_volume_follows_its_service() -> Result<()> {
                 &file,
                 format!("name: shop\nservices:\n{services}volumes: {{ up: {{}}, rows: {{}} }}\n"),
             )?;
+
             let done =
                 cluster.ctl_output(&["apply", "--no-wait", "-f", &file.to_string_lossy()], b"")?;
             let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
             ensure!(done.status.success(), "{stderr}");
+
             Ok(stderr)
         };
+
         let apart = [("db", "'rows:/rows'"), ("app", "'up:/up'")];
         ensure!(
             apply(&apart)?.contains("will be created empty") && !apply(&apart)?.contains("volume"),
@@ -170,6 +177,7 @@ fn compose_volume_follows_its_service() -> Result<()> {
         apply(&[apart[0], ("web", "'up:/up'")])?;
         wait_for_output(cluster, "exec web-0.shop -- cat /up/file", "photo")?;
         ensure!(cluster.volumes()?.len() == 2, "{:?}", cluster.volumes()?);
+
         Ok(())
     })
 }
@@ -183,12 +191,14 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
             &(counter("replicas: 2, replicationInterval: 5s, maxLag: 10s")
                 + "  onNodeLoss: restart\n"),
         )?;
+
         let home = cluster.wait_running("db-0")?.node;
         let replica = || {
             wait::until("a replica", WAIT_TIMEOUT, || {
                 Ok(cluster.volumes()?.remove(0).copy.filter(|copy| copy.at.is_some()))
             })
         };
+
         // When a task stops, its last write reaches the replica.
         replica()?;
         let last = count(cluster)?;
@@ -213,6 +223,7 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
             .find(|node| *node != home && *node != primary)
             .context("nodes")?;
         cluster.ctl(&["cordon", &third])?;
+
         let full = FullDisk::of(&cluster.data_dir(&home)?)?;
         wait_for_output(cluster, "get events", "ReplicaBehind")?;
         wait_for_output(cluster, "describe volume db-0/wal", "less than the reserve of")?;
@@ -227,6 +238,7 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
             count_at_startup(cluster)? >= last,
             "the replica is older than the task's first run"
         );
+
         cluster.ctl(&["local", "join", &primary]).map(drop)
     })
 }
@@ -239,6 +251,7 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
         cluster.apply(&counter(""))?;
         let before = count(cluster)?;
         let repo = cluster.dir().join("backups/all");
+
         let volume = |arguments: &str| -> Result<Command> {
             let mut command =
                 cluster.command(&format!("volume {arguments}").split(' ').collect::<Vec<_>>())?;
@@ -261,16 +274,19 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
         cluster.ctl(&["delete", "db", "--volumes", "--wait"])?;
         cluster.apply(&counter(""))?;
         count(cluster)?;
+
         for _ in 0..2 {
             ensure!(
                 volume("backup db-0/wal --keep 1")?.output()?.status.success(),
                 "the backup failed"
             );
         }
+
         let prompt = String::from_utf8(volume("restore db-0/data")?.output()?.stderr)?;
         let ids: Vec<&str> =
             prompt.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
         ensure!(ids.len() == 2 && cluster.volumes()?.len() == 2, "{prompt}");
+
         let restored = volume(&format!("restore db-0/data --snapshot {}", ids[0]))?.output()?;
         let output = String::from_utf8([restored.stdout, restored.stderr].concat())?;
         ensure!(
@@ -278,6 +294,7 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
                 && output.contains("attach db-0/data.1"),
             "{output}"
         );
+
         scale(cluster, "0")?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
         scale(cluster, "1")?;
@@ -285,6 +302,7 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
             count_at_startup(cluster)? >= before,
             "the restored volumes don't have the backed-up data"
         );
+
         Ok(())
     })
 }

@@ -47,6 +47,7 @@ fn volume_survives_migration_and_restart() -> Result<()> {
         let target =
             cluster.node_names().into_iter().find(|node| *node != before.node).context("nodes")?;
         cluster.migrate_and_wait("kept-0", &target)?;
+
         let counted = wait_for_count_above(cluster, counted)?;
         // The exec command may die with the container before it reports success, so ignore the
         // result.
@@ -56,10 +57,12 @@ fn volume_survives_migration_and_restart() -> Result<()> {
             ensure!(task.restarts == 1 && task.phase == "running", "{task:?}");
             Ok(())
         })?;
+
         let first = cluster.ctl(&["logs", "kept-0"])?;
         let first = first.lines().next().context("the log is empty")?.to_owned();
         ensure!(first != "count 1", "the count started over after the restart");
         wait_for_count_above(cluster, counted)?;
+
         cluster.audit()
     })
 }
@@ -71,6 +74,7 @@ fn volume_migrates_under_write_load() -> Result<()> {
         let policy = "{ mode: precopy, timeout: 40s, downtimeBudget: 300ms }";
         let manifest = load("load", 1, &["--mib=16", "--files=/data", "--everything"], 256, policy);
         cluster.apply(&with_volume(&manifest, "/data"))?;
+
         let home = cluster.wait_running("load-0")?.node;
         let others: Vec<String> =
             cluster.node_names().into_iter().filter(|node| *node != home).collect();
@@ -81,6 +85,7 @@ fn volume_migrates_under_write_load() -> Result<()> {
             cluster.migrate_and_wait("load-0", target)?;
             client.check().with_context(|| format!("on {target}"))?;
         }
+
         cluster.audit()
     })
 }
@@ -116,10 +121,12 @@ fn data_survives_edits_restarts_scaling_and_workload_deletion() -> Result<()> {
         cluster.ctl(&["restart", "db", "--wait"])?;
         wait_for_markers(cluster, "one two")?;
         cluster.ctl(&["scale", "db", "--replicas", "0", "--wait"])?;
+
         let listed = cluster.ctl(&["get", "volumes"])?;
         ensure!(listed.contains("db-0/data"), "{listed}");
         cluster.apply(&marker_manifest("three", ""))?;
         wait_for_markers(cluster, "one two")?;
+
         let refused = cluster.ctl_refused(&["delete", "volume", "db-0/data"], b"")?;
         ensure!(refused.contains("volume db-0/data is in use by task db-0"), "{refused}");
         cluster.ctl(&["delete", "db", "--wait"])?;
@@ -128,6 +135,7 @@ fn data_survives_edits_restarts_scaling_and_workload_deletion() -> Result<()> {
         cluster.ctl(&["delete", "db", "--volumes", "--wait"])?;
         cluster.apply(&marker_manifest("five", ""))?;
         wait_for_markers(cluster, "")?;
+
         cluster.audit()
     })
 }
@@ -138,6 +146,7 @@ fn task_waits_for_lost_volume_by_default() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&marker_manifest("one", ""))?;
         wait_for_markers(cluster, "")?;
+
         let home = cluster.wait_running("db-0")?.node;
         let is_lost = |cluster: &Cluster| {
             wait::until_ok("the node to be lost", WAIT_TIMEOUT, || {
@@ -146,6 +155,7 @@ fn task_waits_for_lost_volume_by_default() -> Result<()> {
                 Ok(())
             })
         };
+
         cluster.ctl(&["local", "cut", &home])?;
         is_lost(cluster)?;
         ensure!(
@@ -161,20 +171,24 @@ fn task_waits_for_lost_volume_by_default() -> Result<()> {
         wait_for_markers(cluster, "one")?;
         cluster.ctl(&["local", "cut", &home])?;
         is_lost(cluster)?;
+
         wait::until_ok("the task to run on another node", WAIT_TIMEOUT, || {
             let task = cluster.task("db-0")?;
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
         })?;
+
         wait_for_markers(cluster, "")?;
         cluster.ctl(&["local", "join", &home])?;
         cluster.ctl(&["scale", "db", "--replicas", "0", "--wait"])?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
+
         wait::until_ok("the node to be ready again", WAIT_TIMEOUT, || {
             let nodes = cluster.ctl(&["get", "node", &home])?;
             ensure!(nodes.contains("Ready"), "{nodes}");
             Ok(())
         })?;
+
         cluster.ctl(&["scale", "db", "--replicas", "1", "--wait"])?;
         wait_for_markers(cluster, "one two")?;
         cluster.audit()
@@ -190,6 +204,7 @@ fn task_fails_over_to_volume_replica() -> Result<()> {
         let manifest = manifest
             .replace("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
         cluster.apply(&manifest)?;
+
         let home = cluster.wait_running("kept-0")?.node;
         wait_for_count_above(cluster, 20)?;
         let replicated_at = || {
@@ -200,16 +215,19 @@ fn task_fails_over_to_volume_replica() -> Result<()> {
                 .context("no volume replica yet")
         };
         let first = wait::until("a volume replica", WAIT_TIMEOUT, || Ok(replicated_at().ok()))?;
+
         let counted = wait_for_count_above(cluster, 0)?;
         // Wait for two more snapshots, so that the replica's snapshot was taken after the task
         // reached `counted`.
         wait::until("a newer snapshot", WAIT_TIMEOUT, || {
             Ok(replicated_at().ok().filter(|at| *at != first))
         })?;
+
         let first = replicated_at()?;
         wait::until("a newer snapshot", WAIT_TIMEOUT, || {
             Ok(replicated_at().ok().filter(|at| *at != first))
         })?;
+
         // The node loses contact with the schedulers, but can still replicate to the replica's
         // node.
         cluster.set_partitioned(&home, true)?;
@@ -218,6 +236,7 @@ fn task_fails_over_to_volume_replica() -> Result<()> {
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
         })?;
+
         // A task is reported as running before it prints its first line.
         wait_for_count_above(cluster, 0)?;
         let log = cluster.ctl(&["logs", "kept-0"])?;
@@ -227,9 +246,11 @@ fn task_fails_over_to_volume_replica() -> Result<()> {
             count.is_some_and(|count| count > counted),
             "the count had reached {counted}, but resumed at {count:?}"
         );
+
         let events = cluster.ctl(&["get", "events"])?;
         ensure!(events.contains("FailedOver"), "{events}");
         cluster.set_partitioned(&home, false)?;
+
         cluster.audit()
     })
 }
@@ -248,6 +269,7 @@ fn volume_grows_without_replacing_task() -> Result<()> {
                 .replace("image:", &volumes)
         };
         cluster.apply(&sized("64Mi"))?;
+
         let before = cluster.wait_running("db-0")?;
         let mebibytes = || -> Result<u64> {
             let output =
@@ -256,6 +278,7 @@ fn volume_grows_without_replacing_task() -> Result<()> {
         };
         let small = mebibytes()?;
         cluster.apply(&sized("256Mi"))?;
+
         let waits = wait::until(
             "the volume to grow, or the status to report a pending resize",
             WAIT_TIMEOUT,
@@ -267,11 +290,13 @@ fn volume_grows_without_replacing_task() -> Result<()> {
                 Ok((waits || mebibytes()? > 3 * small).then_some(waits))
             },
         )?;
+
         ensure!(cluster.task("db-0")?.epoch == before.epoch, "the task was replaced");
         if waits {
             cluster.ctl(&["restart", "db", "--wait"])?;
             ensure!(mebibytes()? > 3 * small, "{} MiB", mebibytes()?);
         }
+
         Ok(())
     })
 }
@@ -286,6 +311,7 @@ fn backup_restores_deleted_file() -> Result<()> {
         let volumes = "volumes: [{ name: data, mountPath: /data, size: 64Mi }]\n        image:";
         cluster.apply(&shell("db", 1, script).replace("image:", volumes))?;
         cluster.wait_running("db-0")?;
+
         let inside = |script: &str| cluster.ctl(&["exec", "db-0", "--", "sh", "-c", script]);
         inside("head -c 20000000 /dev/urandom > /data/blob; sha256sum /data/blob > /data/sum")?;
         let repo = cluster.dir().join("backups");
@@ -301,32 +327,38 @@ fn backup_restores_deleted_file() -> Result<()> {
             .expect_err("a backup without a repository must fail")
             .to_string();
         ensure!(refused.contains("use --init to create it"), "{refused}");
+
         let refused = restic("secret", &["backup", "--all", "--every", "6h"])
             .expect_err("--every must be refused")
             .to_string();
         ensure!(refused.contains("BackupSchedule"), "{refused}");
         restic("secret", &["backup", "db-0/data", "--init"])?;
+
         let size = || {
             Ok::<_, anyhow::Error>(
                 std::process::Command::new("du").arg("-sk").arg(&repo).output()?.stdout,
             )
         };
+
         let first: u64 = String::from_utf8(size()?)?
             .split_whitespace()
             .next()
             .context("du printed no size")?
             .parse()?;
+
         restic("secret", &["backup", "--all", "--keep", "2"])?;
         let second: u64 = String::from_utf8(size()?)?
             .split_whitespace()
             .next()
             .context("du printed no size")?
             .parse()?;
+
         ensure!(
             second < first + first / 2,
             "the second backup wasn't deduplicated: the repository grew from {first} KiB to \
              {second} KiB"
         );
+
         let refused = restic("guessed", &["restore", "db-0/data"])
             .expect_err("a wrong password must be rejected")
             .to_string();
@@ -341,9 +373,11 @@ fn backup_restores_deleted_file() -> Result<()> {
         })?;
         cluster.ctl(&["scale", "db", "--replicas", "1", "--wait", "--timeout", "30s"])?;
         inside("sha256sum -c /data/sum")?;
+
         let nothing = cluster.ctl_refused(&["volume", "import", "db-0/data"], b"no volume")?;
         ensure!(nothing.contains("import db-0/data"), "{nothing}");
         ensure!(cluster.volumes()?.len() == 2, "{:?}", cluster.volumes()?);
+
         Ok(())
     })
 }
@@ -368,6 +402,7 @@ fn only_shared_host_paths_migrate() -> Result<()> {
             std::fs::create_dir(dir)?;
             std::fs::set_permissions(dir, Permissions::from_mode(0o777))?;
         }
+
         let link = cluster.dir().join("link");
         std::os::unix::fs::symlink("/", &link)?;
         let nodes = cluster.node_names();
@@ -380,6 +415,7 @@ fn only_shared_host_paths_migrate() -> Result<()> {
                 &format!("shared_paths = [{shared:?}]\nhost_paths = [{own:?}, {link:?}]\n"),
             )?;
         }
+
         cluster.apply(&host_path_manifest("other", "/etc"))?;
         let tasks = cluster.ctl(&["get", "tasks", "-o", "wide"])?;
         ensure!(tasks.contains("3 without host path /etc"), "{tasks}");
@@ -392,6 +428,7 @@ fn only_shared_host_paths_migrate() -> Result<()> {
             ensure!(message.contains("symbolic link"), "{message}");
             Ok(())
         })?;
+
         cluster.ctl(&["delete", "workload", "linked", "--wait"])?;
 
         cluster.apply(&host_path_manifest("stays", &own.display().to_string()))?;
@@ -404,6 +441,7 @@ fn only_shared_host_paths_migrate() -> Result<()> {
             cluster.ctl_refused(&["migrate", "stays-0", "--to", &target("stays-0")?], &[])?;
         ensure!(refused.contains("is not shared by both nodes"), "{refused}");
         cluster.migrate_and_wait("moves-0", &target("moves-0")?)?;
+
         let count = || -> Result<usize> {
             Ok(std::fs::read_to_string(shared.join("numbers"))?.lines().count())
         };
@@ -411,9 +449,11 @@ fn only_shared_host_paths_migrate() -> Result<()> {
         wait::until("more numbers", WAIT_TIMEOUT, || {
             Ok(Some(count()?).filter(|now| *now > before + 20))
         })?;
+
         let text = std::fs::read_to_string(shared.join("numbers"))?;
         let numbers: Vec<usize> = text.lines().map(str::parse).collect::<Result<_, _>>()?;
         ensure!(numbers.iter().copied().eq(1..=numbers.len()), "{numbers:?}");
+
         Ok(())
     })
 }
@@ -426,14 +466,17 @@ fn read_only_host_path_exposes_only_world_readable_files() -> Result<()> {
         cluster.import("busybox")?;
         let dir = cluster.dir().join("offered");
         std::fs::create_dir(&dir)?;
+
         for (name, mode) in [("hosts", 0o644), ("secret", 0o600)] {
             std::fs::write(dir.join(name), name)?;
             std::fs::set_permissions(dir.join(name), Permissions::from_mode(mode))?;
         }
+
         std::fs::set_permissions(&dir, Permissions::from_mode(0o755))?;
         for node in cluster.node_names() {
             cluster.configure(&node, &format!("host_paths = [{dir:?}]\n"))?;
         }
+
         let script = "cat /etc/hosts; echo; cat /etc/secret; sleep 1000";
         let uses = format!(
             "        hostPaths: [{{ path: {}, mountPath: /etc, readOnly: true }}]\n        resources:",
@@ -441,11 +484,13 @@ fn read_only_host_path_exposes_only_world_readable_files() -> Result<()> {
         );
         cluster.apply(&shell("reader", 1, script).replace("        resources:", &uses))?;
         cluster.wait_running("reader-0")?;
+
         wait::until_ok("the task to read the host path", WAIT_TIMEOUT, || {
             let log = cluster.ctl(&["logs", "reader-0"])?;
             ensure!(log.starts_with("hosts\n"), "{log}");
             Ok(())
         })?;
+
         let refused =
             cluster.ctl_refused(&["exec", "reader-0", "--", "cat", "/etc/secret"], &[])?;
         ensure!(refused.contains("Permission denied"), "{refused}");
@@ -453,6 +498,7 @@ fn read_only_host_path_exposes_only_world_readable_files() -> Result<()> {
             std::fs::read_to_string(dir.join("hosts"))? == "hosts",
             "the node's own file was replaced"
         );
+
         Ok(())
     })
 }

@@ -46,9 +46,11 @@ fn check_redis_data(stage: &AppFixture<'_>, acknowledged: &str) -> Result<()> {
         counted.trim() == acknowledged.trim(),
         "{counted} counted, {acknowledged} acknowledged"
     );
+
     let digest = stage.run(&format!("{cli} DEBUG DIGEST"))?;
     let loaded = stage.run(&format!("{cli} DEBUG LOADAOF && {cli} DEBUG DIGEST"))?;
     ensure!(loaded.trim() == format!("OK\n{}", digest.trim()), "memory {digest}, file {loaded}");
+
     Ok(())
 }
 
@@ -138,6 +140,7 @@ fn valkey_with_io_threads() -> Result<()> {
         volume: "/data",
         ..DEFAULT_APP
     };
+
     with_app(valkey, |stage| {
         let ip = stage.ip()?;
         stage.run_until_ok(&format!("redis-cli -h {ip} PING"))?;
@@ -159,6 +162,7 @@ fn mongodb_with_journaled_writes() -> Result<()> {
         "--wiredTigerCacheSizeGB",
         "0.25",
     ];
+
     let mongodb = AppSpec {
         name: "mongodb",
         image: "mongodb",
@@ -167,6 +171,7 @@ fn mongodb_with_journaled_writes() -> Result<()> {
         client: "mongodb",
         ..POSTGRES
     };
+
     with_app(mongodb, |stage| {
         let ip = stage.ip()?;
         stage.run_until_ok(&format!("nc {ip} 27017 </dev/null"))?;
@@ -195,11 +200,13 @@ fn postgresql_with_500_mb() -> Result<()> {
         let printed = stage.migrate_under_load(&postgres::pgbench_script(stage, "")?)?;
         let books = postgres::query_totals(stage)?;
         let tally = postgres::pgbench_stats(stage, &printed, books)?;
+
         println!(
             "{} transactions, the longest took {} ms",
             tally.requests,
             tally.max_latency_us(0, u64::MAX) / 1000
         );
+
         postgres::verify_consistency(&tally, books)?;
         ensure!(books.bytes > 500 << 20, "{books:?}");
         postgres::check_files(stage)
@@ -221,12 +228,14 @@ fn postgresql_18_with_streaming_replica() -> Result<()> {
         client: "postgres18",
         ..POSTGRES
     };
+
     with_app(primary, |stage| {
         postgres::init_pgbench(stage, 10)?;
         let ip = stage.ip()?.to_string();
         stage.run(&format!(
             "pg_basebackup -h {ip} -c fast -R -D copy && pg_ctl -D copy -l log start </dev/null"
         ))?;
+
         let ask = |stage: &AppFixture<'_>, host: &str, query: &str| {
             stage.run(&format!("psql -h {host} -Atc \"{query}\""))
         };
@@ -236,6 +245,7 @@ fn postgresql_18_with_streaming_replica() -> Result<()> {
         let totals = postgres::query_totals(stage)?;
         postgres::verify_consistency(&postgres::pgbench_stats(stage, &printed, totals)?, totals)?;
         ensure!(ask(stage, &ip, sender)? == before, "the replica had to reconnect");
+
         let digest =
             "SELECT md5(string_agg(abalance::text, ',' ORDER BY aid)) FROM pgbench_accounts";
         let expected = ask(stage, &ip, digest)?;
@@ -270,18 +280,21 @@ fn mariadb_with_eight_clients() -> Result<()> {
             CREATE TABLE stock (id INT PRIMARY KEY, sold INT, text TEXT);
             INSERT INTO stock SELECT seq, 0, REPEAT('x', 1000) FROM seq_1_to_200000\""
         ))?;
+
         let queries = "SET @id = FLOOR(1 + RAND() * 200000); UPDATE stock SET sold = sold + 1 \
                        WHERE id = @id; INSERT INTO log (text) VALUES ('sold')";
         let slap = format!(
             "mariadb-slap -h {} -u root --create-schema=shop --no-drop --delimiter=';'",
             stage.ip()?
         );
+
         let acknowledged = stage.migrate_under_load(&format!(
             "n=0; while [ ! -e /tmp/stop ]; do
                 {slap} --concurrency=8 --number-of-queries=2400 --query=\"{queries}\" >/tmp/out 2>&1 || {{ cat /tmp/out; exit 1; }}
                 n=$((n + 800))
             done; echo $n"
         ))?;
+
         let rows = stage.run(&format!("{sql} -e 'SELECT COUNT(*) FROM shop.log'"))?;
         ensure!(rows.trim() == acknowledged.trim(), "{rows} rows, {acknowledged} acknowledged");
         let checked =
@@ -290,6 +303,7 @@ fn mariadb_with_eight_clients() -> Result<()> {
             checked.lines().count() == 2 && checked.lines().all(|line| line.ends_with("OK")),
             "{checked}"
         );
+
         Ok(())
     })
 }
@@ -319,6 +333,7 @@ fn sqlite(mode: &str) -> Result<()> {
         volume: "/data",
         ..DEFAULT_APP
     };
+
     with_app(program, |stage| {
         stage.migrate_under_load("while [ ! -e /tmp/stop ]; do sleep 0.2; done")?;
         let verdict = stage.run(&format!("nc {} 8080 </dev/null", stage.ip()?))?;

@@ -95,6 +95,7 @@ fn dirty_rate_above_transfer_rate() -> Result<()> {
              1)); done; echo $n checks"
         ))?;
         println!("{output}");
+
         let after = stage.run(&check_command)?;
         ensure!(after.trim() == "ok", "{after}");
         Ok(())

@@ -63,12 +63,14 @@ fn nginx_with_keep_alive() -> Result<()> {
         stage.run_until_ok(&format!("wget -q -O /dev/null {url}/"))?;
         let report = stage.migrate_under_load(&wrk(100, &format!("{url}/large.txt")))?;
         stage.expect_pre_restore()?;
+
         let status = stage.run(&format!("wget -q -O - {url}/status"))?;
         // nginx's status page has the line `server accepts handled requests`, followed by the
         // numbers.
         let numbers: Vec<u64> =
             status.split_whitespace().filter_map(|word| word.parse().ok()).collect();
         let [_, accepted, handled, requests, ..] = numbers[..] else { anyhow::bail!("{status}") };
+
         // Expect wrk's 100 connections, its one probe of the address, and one per wget.
         ensure!(accepted == handled && accepted <= 103, "clients had to reconnect: {status}");
         check_request_counts(&report, requests, 100)
@@ -238,6 +240,7 @@ fn chromium_with_a_running_page() -> Result<()> {
         budget: "1s",
         ..DEFAULT_APP
     };
+
     with_app(chromium, |stage| {
         let ip = stage.ip()?;
         stage.run_until_ok(&format!("wget -q -O /dev/null http://{ip}:9000/json"))?;
@@ -257,6 +260,7 @@ fn haproxy_in_a_chroot() -> Result<()> {
         'http-request track-sc0 int(1)' 'http-request return content-type text/plain lf-string %[sc0_http_req_cnt]' \
         >/tmp/haproxy.cfg; exec haproxy -f /tmp/haproxy.cfg";
     let command = &["sh", "-c", script];
+
     with_app(
         AppSpec { name: "haproxy", image: "haproxy", command, client: "python", ..DEFAULT_APP },
         |stage| {
@@ -272,6 +276,7 @@ for count in itertools.takewhile(lambda _: not os.path.exists('/tmp/stop'), iter
 print(count, 'requests')
 ";
             println!("{}", stage.migrate_under_load(&python(client, ip))?);
+
             Ok(())
         },
     )

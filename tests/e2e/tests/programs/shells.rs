@@ -80,6 +80,7 @@ fn writers_that_saturate_a_volume() -> Result<()> {
         budget: "1s",
         ..standalone("writers", &["/bin/sh", "-c", WRITERS])
     };
+
     with_app(program, |stage| {
         stage.wait_for_progress()?;
         stage.migrate_under_load(IDLE_CLIENT_SCRIPT)?;

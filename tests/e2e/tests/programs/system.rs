@@ -35,12 +35,14 @@ fn debian_with_systemd() -> Result<()> {
         stage.run_in_app(&format!(
             "mkdir -p /root/.ssh; echo '{key}' >/root/.ssh/authorized_keys"
         ))?;
+
         let ssh = format!("ssh -o StrictHostKeyChecking=accept-new {}", stage.ip()?);
         let before = stage.run_until_ok(&format!("{ssh} '{STATE}'"))?;
         ensure!(
             before.starts_with("running") && before.contains("0::/system.slice/cron.service"),
             "{before}"
         );
+
         let numbers = "n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n; sleep 0.3; done; \
                        echo $n >/tmp/count";
         let report = stage.migrate_under_load(&format!("({numbers}) | {ssh} '{UNITS}'"))?;
@@ -48,12 +50,14 @@ fn debian_with_systemd() -> Result<()> {
             report.trim() == format!("{} lines", stage.run("cat /tmp/count")?.trim()),
             "{report}"
         );
+
         let after = stage.run(&format!("{ssh} '{STATE}'"))?;
         ensure!(after == before, "{before}\n{after}");
         stage.run(&format!(
             "{ssh} 'systemctl restart cron && echo \"* * * * * root touch /run/cron-ran\" \
              >/etc/cron.d/test'"
         ))?;
+
         stage
             .run(&format!(
                 "{ssh} 'timeout 150 sh -c \"until [ -e /run/cron-ran ]; do sleep 1; done\"'"

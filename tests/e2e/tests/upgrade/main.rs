@@ -22,6 +22,7 @@ fn rolling_upgrade_under_load() -> Result<()> {
         cluster.apply(&shell("counter", 3, COUNTER_SCRIPT))?;
         cluster.apply(&redis(1, "20s"))?;
         cluster.wait_running("redis-0")?;
+
         let client = cluster.start_counter("redis-0", "node-3")?;
         cluster.simulate_next_release(true);
         for machine in cluster.node_names() {
@@ -33,15 +34,18 @@ fn rolling_upgrade_under_load() -> Result<()> {
             migrate_to_every_node(cluster, &client)
                 .with_context(|| format!("after upgrading {machine}"))?;
         }
+
         wait_for_next_version(cluster)?;
         migrate_to_every_node(cluster, &client).context("at the new cluster version")?;
         check_old_agent_is_rejected(cluster, &client)?;
+
         let tally = client.stop();
         ensure!(
             tally.errors.is_empty() && tally.last == tally.requests,
             "client errors or wrong count: {tally:?}"
         );
         println!("{} replies over one connection", tally.requests);
+
         Ok(())
     })
 }
@@ -71,9 +75,11 @@ fn migrate_to_every_node(cluster: &Cluster, client: &CounterClient) -> Result<()
                 .with_context(|| format!("{source} → {target}"))?;
             println!("{source} → {target}: frozen for {} ms", moved.freeze_us / 1000);
         }
+
         client.wait_for_progress(WAIT_TIMEOUT)?;
         check_reachable(cluster).with_context(|| format!("redis-0 is on {target}"))?;
     }
+
     Ok(())
 }
 
@@ -121,6 +127,7 @@ fn check_old_agent_is_rejected(cluster: &mut Cluster, client: &CounterClient) ->
         );
         Ok(())
     })?;
+
     cluster.simulate_next_release(true);
     upgrade(cluster, "node-1")?;
     client.wait_for_progress(WAIT_TIMEOUT)

@@ -34,6 +34,7 @@ fn main() -> Result<()> {
             wants("openb").then(|| openb(dir)).transpose()?;
         }
     }
+
     wants("scale").then(scale).transpose().map(drop)
 }
 
@@ -42,12 +43,14 @@ fn usage(dir: &Path) -> Result<()> {
         "{:<10} {:<12} {:>9} {:>20} {:>18} {:>13}",
         "trace", "mode", "unserved", "migrations/task/day", "back within 1 h", "nodes in use"
     );
+
     for kind in ["planetlab", "google", "bitbrains"] {
         let mut files: Vec<_> =
             std::fs::read_dir(dir)?.flatten().map(|entry| entry.path()).collect();
         files.retain(|file| {
             file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(kind))
         });
+
         for (mode, peak) in [
             (BalancerMode::Off, 0.95),
             (BalancerMode::Auto, 0.95),
@@ -60,6 +63,7 @@ fn usage(dir: &Path) -> Result<()> {
                     *sum += figure;
                 }
             }
+
             let [unserved, wanted, migrations, tasks, returns, in_use, nodes] = sum;
             let unserved = 100.0 * unserved / wanted;
             let rate = migrations / tasks;
@@ -71,6 +75,7 @@ fn usage(dir: &Path) -> Result<()> {
             );
         }
     }
+
     Ok(())
 }
 
@@ -82,6 +87,7 @@ fn replay_stats(day: &DayTrace, replay: &Replay) -> [f64; 7] {
         let before = last.insert(&migration.task, (*step, &migration.source));
         before.is_some_and(|(then, left)| *left == migration.target && step - then <= 12)
     });
+
     [
         wanted().map(|cores| (cores - day.cores as f64).max(0.0)).sum(),
         wanted().sum(),
@@ -103,12 +109,14 @@ fn rows(text: &str) -> Vec<Vec<&str>> {
 fn read_day(file: &Path, kind: &str, peak: f64) -> Result<DayTrace> {
     let mut text = String::new();
     flate2::read::GzDecoder::new(std::fs::File::open(file)?).read_to_string(&mut text)?;
+
     // Rows per task; cores and GiB per unit; cores per node.
     let (lines, per_cpu, per_memory, cores) = match kind {
         "planetlab" => (1, 0.01, 0.0, 8),
         "google" => (2, 0.004, 0.008, 8),
         _ => (2, 1.0 / 2600.0, 1.0 / 1024.0, 16),
     };
+
     let mut demand = Vec::new();
     let mut requests = Vec::new();
     for task in rows(&text).chunks(lines) {
@@ -119,26 +127,31 @@ fn read_day(file: &Path, kind: &str, peak: f64) -> Result<DayTrace> {
                 .collect::<Result<Vec<f64>, _>>()
         };
         let cpu = series(&task[0])?;
+
         let memory = series(&task[lines - 1])?;
         let gib = |sample: f64| if lines == 1 { 1.0 } else { sample * per_memory };
         let step = |(cpu, memory): (f64, f64)| {
             ((cpu * per_cpu) as f32, (gib(memory) * f64::from(1 << 30)) as u64)
         };
         demand.push(cpu.into_iter().zip(memory).map(step).collect::<Vec<_>>());
+
         requests.push(if kind == "bitbrains" { task[0][2].parse::<f64>()? / 2600.0 } else { 1.0 });
     }
+
     let highest = (0..STEPS)
         .map(|step| demand.iter().map(|task| f64::from(task[step].0)).sum())
         .fold(0.0, f64::max);
     let nodes = (highest / peak / cores as f64).ceil() as usize;
     let mut start = vec![0; demand.len()];
     let mut taken = vec![0.0_f64; nodes];
+
     for task in NumpyRng::default().permutation(demand.len()) {
         start[task] = (0..nodes)
             .min_by(|one, other| taken[*one].total_cmp(&taken[*other]))
             .context("no node to place the task on")?;
         taken[start[task]] += requests[task];
     }
+
     Ok(DayTrace { demand, start, nodes, cores })
 }
 
@@ -158,12 +171,14 @@ fn openb(dir: &Path) -> Result<()> {
             .collect())
     };
     let nodes = read("openb_node_list_all_node.csv", |row| [row[0], row[1], row[2] * 1000])?;
+
     let tasks = read("openb_pod_list_cpu100.csv", |row| [row[0], row[1], row[2] * row[3]])?;
     let show = |policy: &str, placed: usize| {
         let share = |of: usize| {
             100 * tasks[..placed].iter().map(|task| task[of]).sum::<u64>()
                 / nodes.iter().map(|node| node[of]).sum::<u64>()
         };
+
         println!(
             "{policy:<34} {placed:>5} of {} tasks: {} % CPU, {} % memory, {} % GPU",
             tasks.len(),
@@ -174,9 +189,11 @@ fn openb(dir: &Path) -> Result<()> {
     };
     show("first fit", fit(nodes.clone(), &tasks, |_| 0));
     show("best fit", fit(nodes.clone(), &tasks, |left| left[0] / 128 + left[2] / 8));
+
     let (without, with, migrations) = allocate(&nodes, &tasks);
     show("Dray without migrations", without);
     show(&format!("Dray with {migrations} migrations"), with);
+
     Ok(())
 }
 
@@ -190,12 +207,14 @@ fn fit(mut free: Vec<Size>, tasks: &[Size], waste: fn(Size) -> u64) -> usize {
                 node[2].checked_sub(task[2])?,
             ])
         };
+
         let best = free
             .iter_mut()
             .filter_map(|node| Some((left(node)?, node)))
             .min_by_key(|(left, _)| waste(*left));
         best.map(|(left, node)| *node = left).is_some()
     };
+
     tasks.iter().take_while(place).count()
 }
 
@@ -208,6 +227,7 @@ fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
     for [cpu, mib, gpu] in nodes.iter() {
         model.add_node(*cpu, mib << 20, [("gpu".into(), *gpu)].into());
     }
+
     for (index, [cpu, mib, gpu]) in tasks.iter().enumerate() {
         let requests =
             json!({"cpu": format!("{cpu}m"), "memory": (*mib > 0).then(|| format!("{mib}Mi"))});
@@ -215,16 +235,19 @@ fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
             .add_workload(index, 1, &requests, json!({"countedResources": {"gpu": gpu}}))
             .is_ok();
         model.settle();
+
         if is_accepted && model.state.waiting().next().is_some() {
             first.get_or_insert(index);
             model.run_for(3_600_000, |_| (0.0, 0));
             migrations += model.balance().len();
             model.settle();
         }
+
         if !is_accepted || model.state.waiting().next().is_some() {
             return (first.unwrap_or(index), index, migrations);
         }
     }
+
     (first.unwrap_or(tasks.len()), tasks.len(), migrations)
 }
 
@@ -232,11 +255,13 @@ fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
 /// overloaded.
 fn scale() -> Result<()> {
     const NODES: usize = 5_000;
+
     for replicas in [100, 5_000] {
         let mut model = ClusterModel::default();
         for _ in 0..NODES {
             model.add_node(16_000, 64 << 30, CountedResources::new());
         }
+
         for index in 0..50_000 / replicas {
             let name = model.add_workload(
                 index,
@@ -244,6 +269,7 @@ fn scale() -> Result<()> {
                 &json!({"cpu": "100m"}),
                 json!({}),
             )?;
+
             (0..replicas).try_for_each(|slot| {
                 anyhow::Ok(model.place(
                     &name,
@@ -252,10 +278,12 @@ fn scale() -> Result<()> {
                 )?)
             })?;
         }
+
         let is_hot = |task: &dray_model::TaskId| {
             (index_of(task.workload.as_str()) * replicas + task.slot as usize).is_multiple_of(10)
         };
         model.run_for(300_000, |task| (if is_hot(task) { 1.7 } else { 0.6 }, 1 << 30));
+
         let round = |_| {
             let started = Instant::now();
             let loads = model.loads();
@@ -267,11 +295,13 @@ fn scale() -> Result<()> {
         };
         let mut rounds = [(); 9].map(round);
         rounds.sort();
+
         let (took, summed, planned) = rounds[4];
         println!(
             "balancing round with 5,000 nodes and {replicas} replicas per workload: {took:.0?} \
              ({summed:.0?} to aggregate loads), {planned} migrations"
         );
     }
+
     Ok(())
 }

@@ -25,13 +25,16 @@ impl Node {
         if self.state(id) != Some(ContainerState::Running) || fabric.rng.chance(100) {
             return failed(false);
         }
+
         if fabric.rng.chance(50) {
             self.set_state(id, ContainerState::Frozen);
             return failed(true);
         }
+
         if !leave_running {
             self.set_state(id, ContainerState::Frozen);
         }
+
         let Some(container) = self.kernel.containers.get(id) else { return failed(false) };
         let digest = format!("sha256:{}-{}-{}", order.checkpoint, self.id, fabric.now_ms);
         self.checkpoint_files

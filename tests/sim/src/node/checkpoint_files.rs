@@ -74,6 +74,7 @@ impl Node {
         };
         let missing: Vec<CheckpointAssignment> =
             self.assignment.checkpoints.values().filter(lacks).cloned().collect();
+
         for order in missing {
             let holders: Vec<u64> = order.holders.iter().filter_map(number_of_address).collect();
             if let Some(holder) = fabric.rng.pick(&holders).filter(|holder| *holder != self.id) {

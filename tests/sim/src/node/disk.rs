@@ -34,6 +34,7 @@ impl Node {
             None => return true,
         };
         written.0 += 1;
+
         // All volumes of a task get the same value, so a difference reveals an inconsistent
         // snapshot.
         let written = *written;
@@ -54,6 +55,7 @@ impl Node {
             .migrations
             .values()
             .filter(|m| m.side == Side::Target && m.task.task == id.task);
+
         let dirs = incoming
             .next()
             .into_iter()
@@ -102,6 +104,7 @@ impl Node {
                 if unused_size_bytes.is_some() && self.agent.is_current {
                     self.volumes.entry(dir.clone()).or_default();
                 }
+
                 let part = self.volumes.get(dir).map(|written| SnapshotPart {
                     replica: replica_dir.clone(),
                     written: *written,
@@ -110,6 +113,7 @@ impl Node {
                 groups.entry((group, number_of_address(to))).or_default().push(part);
             }
         }
+
         for ((_, to), parts) in groups {
             if let (Some(to), Some(parts)) = (to, parts.into_iter().collect()) {
                 self.send_to_peer(
@@ -141,6 +145,7 @@ impl Node {
                 && !self.assignment.migrates_into(&part.replica)
                 && matches!(assignment, Some(VolumeAction::Keep { from: source, .. }) if *source == name(from))
         };
+
         if self.up && parts.iter().all(keeps) {
             self.volumes.extend(parts.iter().map(|part| (part.replica.clone(), part.written)));
             let stored = |SnapshotPart { replica, idle_generation, .. }| ReplicaReport {
@@ -149,10 +154,12 @@ impl Node {
             };
             let copies = parts.into_iter().map(stored).collect();
             let tasks = vec![];
+
             let migrations = vec![];
             let checkpoints = vec![];
             let all_checkpoints = false;
             let discarded_volumes = vec![];
+
             let report = FromNode::Report {
                 tasks,
                 migrations,

@@ -28,9 +28,11 @@ impl Node {
         if container.missing == 0 || container.state == ContainerState::Exited {
             return;
         }
+
         let pages = container.missing;
         let pause_ms = fabric.rng.delay(20..400, 1_000..5_000);
         self.after(pause_ms, NodeTimer::Fetch(id.clone()), fabric);
+
         let is_current = self.agent.is_current;
         let incoming = self.assignment.migrations.values().find(|m| is_target_of(m, id));
         match incoming.filter(|migration| !migration.peer_lost || !is_current) {
@@ -69,14 +71,17 @@ impl Node {
         if !self.up {
             return;
         }
+
         let lent = self.assignment.migrations.get(&migration).filter(|m| m.side == Side::Source);
         if lent.is_none() && !self.agent.is_current {
             return;
         }
+
         let container = lent.and_then(|m| {
             let epoch = dray_model::Epoch(m.task.epoch.0.saturating_sub(1));
             self.kernel.containers.get(&InstanceId { task: m.task.task.clone(), epoch })
         });
+
         let pages = container.filter(|container| container.state == ContainerState::Frozen).map(
             |container| {
                 let wanted =
@@ -97,9 +102,11 @@ impl Node {
         let Some(incoming) = self.assignment.migrations.get(&migration).filter(|_| self.up) else {
             return;
         };
+
         let id = InstanceId { task: incoming.task.task.clone(), epoch: incoming.task.epoch };
         let Some(pages) = pages else { return self.lose_if_lacking(&id, fabric) };
         let Some(container) = self.kernel.containers.get_mut(&id) else { return };
+
         let lacked = container.missing != 0;
         for (page, count) in pages {
             if container.lacks(page) {
@@ -108,6 +115,7 @@ impl Node {
                 container.fetched = true;
             }
         }
+
         if lacked && container.missing == 0 {
             self.observe(&id, InstanceEvent::Filled, fabric);
         }

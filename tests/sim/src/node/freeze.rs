@@ -31,21 +31,26 @@ impl Node {
         if self.state(id) != Some(ContainerState::Running) {
             return self.failed_to_send(id, copy.phase, "container is not running");
         }
+
         copy.phase = TransferPhase::Freezing;
         if fabric.rng.chance(30) {
             return self.undo_freeze(id, "CRIU failed to start");
         }
+
         // Restoring the CPU quota before the freeze may fail; the thaw then restores it.
         if !fabric.rng.chance(50) {
             self.unthrottle(id);
         }
+
         if let Some(container) = self.kernel.containers.get_mut(id) {
             container.state = ContainerState::Frozen;
             container.frozen_for = Some(migration.migration);
         }
+
         self.agent.jobs.insert(id.clone(), job.clone());
         let takes_ms = fabric.rng.range(1..20);
         self.schedule_failpoint(id, job.number, Failpoint::SourceDumping, takes_ms, fabric);
+
         None
     }
 
@@ -74,19 +79,23 @@ impl Node {
         let JobKind::Send(_, copy) = &mut job.task else { return None };
         copy.busy += 1;
         fabric.refrozen += 1;
+
         let gives_up = copy.busy > FREEZE_RETRIES_MAX || copy.cancelled;
         if fabric.rng.chance(50) {
             // The thaw fails here; the task is thawed once the abort is in the Raft log.
             self.agent.held.insert(id.clone());
             return self.failed_to_send(id, TransferPhase::Freezing, "failed to thaw the task");
         }
+
         let ended = self.undo_freeze(id, "a transient blocker prevented the dump");
         if gives_up {
             return ended;
         }
+
         let pause_ms = fabric.rng.range(5..40);
         self.after(pause_ms, NodeTimer::Work(id.clone(), job.number, JobStep::Freeze), fabric);
         self.agent.jobs.insert(id.clone(), job);
+
         None
     }
 
@@ -112,8 +121,10 @@ impl Node {
         if copy.cancelled {
             return self.failed_to_send(id, TransferPhase::FinalTransfer, "canceled");
         }
+
         self.agent.jobs.insert(id.clone(), job.clone());
         self.schedule_failpoint(id, job.number, Failpoint::SourceFrozen, 0, fabric);
+
         // A transfer that ends first is reported without its freeze.
         let report = NodeTimer::Work(id.clone(), job.number, JobStep::ReportFreeze);
         self.after(fabric.rng.range(0..60), report, fabric);

@@ -41,6 +41,7 @@ impl Node {
         if !self.lease.needs_peers(self.clock.local(fabric.now_ms)) {
             return;
         }
+
         self.agent.queries += 1;
         let number = self.agent.queries;
         let asked_ms = self.clock.local(fabric.now_ms);
@@ -48,6 +49,7 @@ impl Node {
         for peer in self.assignment.peers.keys().filter_map(number_of) {
             self.send_to_peer(peer, PeerMessage::LeaderQuery { query: number }, fabric);
         }
+
         self.after(500, NodeTimer::QueryDeadline(number), fabric);
     }
 
@@ -56,6 +58,7 @@ impl Node {
         let Some(question) = self.agent.query.take_if(|question| question.number == number) else {
             return;
         };
+
         let peers = self.assignment.peers.keys().filter_map(number_of);
         let answers: Vec<_> = peers.map(|peer| question.answers.get(&peer).copied()).collect();
         if self.lease.is_outage(&answers) {

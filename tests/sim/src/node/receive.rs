@@ -59,6 +59,7 @@ impl Node {
             // A duplicate delivered by the network.
             return;
         }
+
         let arrived = ReceivedRound { from, round, last };
         match self.awaits(&arrived.round) {
             Some(id) => self.take(&id, arrived, fabric),
@@ -93,6 +94,7 @@ impl Node {
         let id = InstanceId { task: assigned.task.task.clone(), epoch: assigned.task.epoch };
         let have = self.agent.observed.instances.get(&id)?;
         let ours = have.migration.as_ref().is_some_and(|part| part.migration == round.migration);
+
         let before = match self.agent.jobs.get(&id).map(|job| receiving(&job.task)) {
             None if have.stage == InstanceStage::Waiting => Some(0),
             Some(Some(IncomingTransfer { stream, round: before, arrived: None, last: None })) => {
@@ -112,6 +114,7 @@ impl Node {
             // Otherwise the final transfer carries all memory.
             m.params.dirty_tracking != DirtyTracking::None && !arrived.round.pages.is_empty()
         });
+
         let first = round.is_none();
         let stream = arrived.round.stream;
         let round = round.unwrap_or(0);
@@ -122,9 +125,11 @@ impl Node {
             last: None,
         });
         self.agent.jobs.insert(id.clone(), Job { number, task });
+
         if first {
             self.observe(id, InstanceEvent::Receiving, fabric);
         }
+
         let step = if first && follows {
             JobStep::At(Failpoint::TargetReceivingPages)
         } else {
@@ -147,6 +152,7 @@ impl Node {
         for (page, count) in &arrived.round.pages {
             *waiting.memory.get_mut(*page)? = *count;
         }
+
         receiving.round = arrived.round.number;
         receiving.last = arrived.last;
         if receiving.last.is_some() {
@@ -157,6 +163,7 @@ impl Node {
             let late = NodeTimer::Work(id.clone(), job.number, JobStep::Timeout(receiving.round));
             self.after(2 * TRANSFER_TIMEOUT_MS, late, fabric);
         }
+
         self.agent.jobs.insert(id.clone(), job);
         None
     }
@@ -185,6 +192,7 @@ impl Node {
         if fabric.rng.chance(40) {
             return Some(InstanceEvent::Broken { message: "injected failure".into() });
         }
+
         let memory = self.kernel.containers.get(id).map_or([0; PAGES], |waiting| waiting.memory);
         let held = Container {
             counter,
@@ -195,10 +203,12 @@ impl Node {
         };
         self.kernel.containers.insert(id.clone(), held);
         self.store_volumes(id, written);
+
         if missing != 0 {
             self.observe(id, InstanceEvent::Filling, fabric);
             self.after(1, NodeTimer::Fetch(id.clone()), fabric);
         }
+
         self.schedule_failpoint(id, job.number, Failpoint::TargetRestored, 1, fabric);
         None
     }

@@ -108,6 +108,7 @@ impl OutgoingTransfer {
             force: params.on_timeout != OnTimeout::Cancel,
             limit: params.bandwidth_bytes_per_s,
         };
+
         OutgoingTransfer {
             stream,
             converge: PrecopyController::new(rules, None),
@@ -185,11 +186,13 @@ impl Node {
         let Some(memory) = memory else {
             return self.failed_to_send(id, copy.phase, "container is not running");
         };
+
         let pending = copy.pending(&memory);
         let measured = copy.measure(pending.len(), fabric.now_ms);
         let decision = copy.converge.next(&measured, self.freeze_permission(migration.migration));
         let newly_converged =
             decision.converged && !std::mem::replace(&mut copy.reported_converged, true);
+
         let next = match decision.action {
             PrecopyAction::Send { .. } => {
                 copy.found = Some((memory, pending));
@@ -210,6 +213,7 @@ impl Node {
         };
         self.after(next.0, NodeTimer::Work(id.clone(), job.number, next.1), fabric);
         self.agent.jobs.insert(id.clone(), job);
+
         newly_converged.then_some(InstanceEvent::Converged)
     }
 
@@ -252,12 +256,14 @@ impl Node {
         if migration.params.is_postcopy() && pages.len() as u64 * PAGE_BYTES > budget_bytes {
             missing = pages.drain(..).fold(0, |mask, (page, _)| mask | 1 << page);
         }
+
         let frozen = FrozenTask {
             execution_id: container.execution_id,
             counter: container.counter,
             missing,
             written: self.volume_contents(id),
         };
+
         let round = copy.next_round(migration.migration, pages);
         self.send_and_wait(id, job, PeerMessage::Checkpoint { round, frozen }, fabric);
         None
@@ -281,6 +287,7 @@ impl Node {
                 Packet::Peer(Box::new(message)),
             );
         }
+
         let late = NodeTimer::Work(id.clone(), job.number, JobStep::Timeout(copy.round));
         self.after(TRANSFER_TIMEOUT_MS, late, fabric);
         self.agent.jobs.insert(id.clone(), job);
@@ -307,11 +314,13 @@ impl Node {
             | JobKind::Release
             | JobKind::Thaw => None,
         });
+
         let Some((id, number, copy)) =
             sends.find(|(_, _, copy)| copy.awaiting_ack && copy.round == round)
         else {
             return;
         };
+
         let phase = copy.phase;
         if taken {
             copy.on_ack(fabric.now_ms);
@@ -340,6 +349,7 @@ impl Node {
         if phase == TransferPhase::Copying {
             self.unthrottle(id);
         }
+
         let frozen = self.state(id) == Some(ContainerState::Frozen);
         Some(InstanceEvent::SendFailed {
             message: message.into(),

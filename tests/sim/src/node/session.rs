@@ -65,6 +65,7 @@ impl Node {
         self.sessions += 1;
         let scheduler = self.agent.next % 3 + 1;
         self.agent.next += 1;
+
         let number = self.id * 1_000_000 + self.sessions;
         self.agent.session = Some(Session {
             number,
@@ -80,6 +81,7 @@ impl Node {
             last_beat_ms: 0,
             last_heard_ms: fabric.now_ms,
         });
+
         let report = self.agent.is_on_hold.then(|| self.held_report());
         let hello = FromNode::Hello {
             node: self.name(),
@@ -95,6 +97,7 @@ impl Node {
             .volumes
             .keys()
             .map(|dir| (dir.clone(), StoredVolume { size_bytes: 1 << 30, modified_ms: 0 }));
+
         Box::new(HeldNode {
             info: self.about(),
             assignment: self.assignment.clone(),
@@ -118,6 +121,7 @@ impl Node {
             session.sequence += 1;
             session.last_beat_ms = now_ms;
             session.beats.insert(session.sequence, local_ms);
+
             let sequence = session.sequence;
             self.send_to_scheduler(
                 FromNode::Heartbeat {
@@ -136,6 +140,7 @@ impl Node {
         else {
             return;
         };
+
         session.last_heard_ms = fabric.now_ms;
         match message {
             ToNode::Redirect { leader } => {
@@ -176,6 +181,7 @@ impl Node {
         else {
             return;
         };
+
         let later = session.beats.split_off(&(sequence + 1));
         let answered = std::mem::replace(&mut session.beats, later);
         if let Some(sent_ms) = answered.get(&sequence) {
@@ -193,17 +199,20 @@ impl Node {
         let Some(session) = self.agent.session.as_mut().filter(|session| session.joined) else {
             return;
         };
+
         let changed = now.since(&session.sent);
         session.sent = now;
         let all_checkpoints = session.sent_files.is_none();
         let sent = session.sent_files.take().unwrap_or_default();
         let files = checkpoint_file_reports(&kept, &sent, &session.assignment, here);
         session.sent_files = Some(kept);
+
         let tasks: Vec<_> = changed.tasks.into_values().collect();
         let migrations: Vec<_> = changed.migrations.into_values().collect();
         let checkpoints: Vec<_> = changed.checkpoints.into_values().chain(files).collect();
         let discarded_volumes: Vec<_> = gone.difference(&session.sent_volumes).cloned().collect();
         session.sent_volumes = gone;
+
         let nothing = tasks.is_empty()
             && migrations.is_empty()
             && checkpoints.is_empty()

@@ -39,6 +39,7 @@ impl Node {
         let strike = self.peer_of(id).and_then(|peer| fabric.injector.hit(point, self.id, peer));
         let Some(strike) = strike else { return self.continue_after(id, job, point, fabric) };
         fabric.note(|| format!("node-{} {id}: {strike:?} at {}", self.id, point.name()));
+
         let wait_ms = match strike {
             FaultAction::Fail => return self.fail_at(id, &job.task, point, fabric),
             FaultAction::Pause => fabric.rng.delay(50..2_500, 3_000..14_000),
@@ -49,6 +50,7 @@ impl Node {
             | FaultAction::Partition => fabric.rng.range(1..400),
         };
         self.after(wait_ms, NodeTimer::Work(id.clone(), job.number, JobStep::Past(point)), fabric);
+
         None
     }
 

@@ -91,6 +91,7 @@ impl Node {
         if let InstanceAction::Prepare(migration) | InstanceAction::Send(migration) = &action {
             self.agent.peers.extend(number_of(&migration.peer).map(|peer| (id.clone(), peer)));
         }
+
         let task = match action {
             InstanceAction::Start(task) => JobKind::Start(task),
             InstanceAction::Stop { .. } => JobKind::Stop,
@@ -121,6 +122,7 @@ impl Node {
                 return;
             }
         };
+
         self.spawn_job(id, task, fabric);
     }
 
@@ -152,6 +154,7 @@ impl Node {
         let Some(job) = self.agent.jobs.get(id).filter(|job| job.number == number).cloned() else {
             return;
         };
+
         let event = match step {
             JobStep::Perform => self.perform(id, job, fabric),
             JobStep::At(point) => self.hit_failpoint(id, job, point, fabric),
@@ -164,6 +167,7 @@ impl Node {
             JobStep::Timeout(round) => self.on_timeout(id, &job.task, round),
             JobStep::Cancelled => self.cancel(id, job),
         };
+
         if let Some(event) = event {
             if !matches!(event, InstanceEvent::Froze | InstanceEvent::Converged) {
                 self.agent.jobs.remove(id);
@@ -254,6 +258,7 @@ impl Node {
             }
         };
         self.schedule_failpoint(id, number, point, 0, fabric);
+
         None
     }
 
@@ -311,6 +316,7 @@ impl Node {
         let Some(lease_ms) = self.lease_end(task, fabric.now_ms) else {
             return InstanceEvent::StartFailed { message: "no lease".into() };
         };
+
         let saved = match &task.restore {
             Some(name) => match self.file_of(name) {
                 Some(saved) => Some(saved.clone()),
@@ -322,16 +328,19 @@ impl Node {
             },
             None => None,
         };
+
         if !self.write_volume(task) {
             return InstanceEvent::StartFailed {
                 message: "volume is no longer on this node".into(),
             };
         }
+
         fabric.started(ContainerStart {
             instance: id.clone(),
             had_exited: self.exited_instances.contains(id),
             restored: saved.is_some(),
         });
+
         let mut fresh = || {
             self.executions += 1;
             self.id * 1_000_000 + self.executions
@@ -341,6 +350,7 @@ impl Node {
             None => Container::new(fresh(), lease_ms),
         };
         self.kernel.containers.insert(id.clone(), container);
+
         InstanceEvent::Started
     }
 
@@ -366,6 +376,7 @@ impl Node {
         let Some(task) = self.assigned(id).filter(|_| there) else {
             return Some(self.lose(id, fabric.now_ms));
         };
+
         let Some(lease_ms) = self.lease_end(task, fabric.now_ms) else {
             self.after(
                 LEASE_RETRY_MS,
@@ -374,10 +385,12 @@ impl Node {
             );
             return None;
         };
+
         if let Some(container) = self.kernel.containers.get_mut(id) {
             container.state = ContainerState::Running;
             container.lease_ms = lease_ms;
         }
+
         self.schedule_failpoint(id, number, Failpoint::TargetFilling, 1, fabric);
         None
     }

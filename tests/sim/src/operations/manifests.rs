@@ -51,10 +51,12 @@ fn stateless(rng: &mut SimRng) -> Op {
     if rng.chance(300) {
         spec["template"]["affinity"] = json!({"awayFrom": ["api"]});
     }
+
     if rng.chance(300) {
         spec["autoscaling"] =
             json!({"maxReplicas": 4, "targetCpu": rng.pick(&["1", "3"]), "scaleDownDelay": "10s"});
     }
+
     apply("api", spec)
 }
 

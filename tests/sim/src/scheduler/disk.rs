@@ -22,9 +22,11 @@ impl Disk {
             self.snapshot.clone_from(&persist.snapshot);
             self.entries.clear();
         }
+
         if let Some(first) = persist.entries.first() {
             self.entries.split_off(&first.index);
         }
+
         self.entries.extend(persist.entries.iter().map(|entry| (entry.index, entry.bytes.clone())));
         if persist.hard_state.is_some() {
             self.hard_state.clone_from(&persist.hard_state);

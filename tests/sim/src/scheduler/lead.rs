@@ -32,6 +32,7 @@ impl LeaderState {
         if now_ms < self.next_round_ms {
             return Vec::new();
         }
+
         self.next_round_ms = now_ms + 2_000;
         let used =
             TaskUsage { cpu_millis: 1_800, unreclaimable_bytes: 100 << 20, ..TaskUsage::default() };
@@ -44,6 +45,7 @@ impl LeaderState {
                 now_ms,
             );
         }
+
         self.metrics.prune(state);
         planning.loads = self.metrics.loads(state, now_ms).into();
         self.balancer.get_or_insert(Balancer::new(now_ms)).round(state, &planning.loads, now_ms)
@@ -80,10 +82,12 @@ impl Scheduler {
             }
             return;
         }
+
         if self.leading.as_ref().is_some_and(|leading| leading.term != term) {
             self.leading = None;
             self.close_all(fabric);
         }
+
         match &self.leading {
             None => self.confirm(term),
             Some(leading) if leading.tracker.is_some() && leading.in_flight == 0 => {
@@ -113,6 +117,7 @@ impl Scheduler {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
             fabric.note(|| format!("scheduler-{} leads in term {term}", self.id));
             leading.tracker = Some(LivenessTracker::new(self.timing, local_ms));
+
             // Mirrors `SessionRegistry::begin_term`: a restarted scheduler has no cached checkpoint
             // assignments.
             self.assignments = self
@@ -127,6 +132,7 @@ impl Scheduler {
         let local_ms = self.clock.local(fabric.now_ms);
         let now_ms = self.now_ms(fabric);
         let (Some(replica), Some(leading)) = (&mut self.replica, &mut self.leading) else { return };
+
         fabric.wall_ahead_ms = now_ms.saturating_sub(fabric.now_ms);
         let state = replica.state();
         let verdicts = leading.tracker.as_mut().map(|tracker| {
@@ -134,6 +140,7 @@ impl Scheduler {
         });
         let mut steps = plan(state, now_ms, &self.planning).steps;
         steps.extend(plan::admissions_after(&steps, state, &self.planning));
+
         let steps = steps.into_iter().map(|step| step.op);
         let ops: Vec<Op> = verdicts
             .unwrap_or_default()
@@ -141,6 +148,7 @@ impl Scheduler {
             .chain(steps)
             .chain(leading.balance(state, &mut self.planning, now_ms))
             .collect();
+
         if !ops.is_empty() {
             let op = Op::Batch { steps: ops };
             fabric.note(|| format!("scheduler-{} proposes {op:?}", self.id));

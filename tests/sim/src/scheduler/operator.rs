@@ -65,6 +65,7 @@ impl Scheduler {
                 self.id
             )
         });
+
         let address = self.address();
         let now_ms = self.now_ms(fabric);
         let take_over = |replica: &mut RaftReplica| match backup {

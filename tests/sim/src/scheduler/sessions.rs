@@ -58,6 +58,7 @@ impl Scheduler {
                 if let Some(op) = held {
                     self.propose(op, Proposer::Nobody, fabric);
                 }
+
                 let op = Op::RegisterNode { name, info };
                 let is_admitted = self.admits(node, seen, fabric);
                 if self.state().is_some_and(|state| state.identity().is_on_hold()) {
@@ -113,6 +114,7 @@ impl Scheduler {
                         failures: Some(Default::default()),
                     })
                 };
+
                 self.report((id, node), report, fabric);
             }
         }
@@ -125,6 +127,7 @@ impl Scheduler {
         else {
             return false;
         };
+
         let term = replica.term();
         let contains = replica.state().identity().check_contains(seen.as_ref());
         match contains {
@@ -141,6 +144,7 @@ impl Scheduler {
             Err(LogMismatch::OtherCluster { .. }) => fabric.safeguards.foreign_calls += 1,
             Err(LogMismatch::Behind { .. } | LogMismatch::EmptyScheduler { .. }) => {}
         }
+
         contains.is_ok()
     }
 
@@ -191,6 +195,7 @@ impl Scheduler {
             return self.close(id, fabric);
         };
         let Some(node) = self.sessions.get(&id).map(|session| session.node) else { return };
+
         let earlier = self.sessions.iter().filter(|(other, s)| **other != id && s.node == node);
         let earlier: Vec<u64> = earlier
             .filter(|(_, s)| s.number.is_some_and(|n| n < number))
@@ -199,13 +204,16 @@ impl Scheduler {
         for id in earlier {
             self.close(id, fabric);
         }
+
         let local_ms = self.clock.local(fabric.now_ms);
         let tracker = self.leading.as_mut().and_then(|leading| leading.tracker.as_mut());
         let Some(tracker) = tracker else { return self.close(id, fabric) };
+
         tracker.registered(&name(node), number, local_ms);
         let heartbeat_ms = self.timing.heartbeat_ms;
         let lease_ms = self.timing.lease_ms;
         self.send_to_agent(id, node, ToNode::Welcome { heartbeat_ms, lease_ms }, fabric);
+
         if let (Some(session), Some(replica)) = (self.sessions.get_mut(&id), &self.replica) {
             session.number = Some(number);
             session.sent = assignment(replica.state(), &name(node));
@@ -227,11 +235,13 @@ impl Scheduler {
         let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else {
             return;
         };
+
         let tracker = self.leading.as_mut().and_then(|leading| leading.tracker.as_mut());
         let beat = tracker.map_or(HeartbeatAction::Close, |tracker| {
             tracker.heartbeat(&name(node), number, heartbeat, local_ms)
         });
         let ticket = self.replica.as_mut().map(|replica| replica.read_index());
+
         match (beat, ticket) {
             (HeartbeatAction::Acknowledge, Some(Ok(ticket))) => {
                 self.readers.insert(ticket, Reader::Heartbeat(id, sequence));
@@ -255,6 +265,7 @@ impl Scheduler {
         let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else {
             return;
         };
+
         let op = report(name(node), number);
         // A report that can't be proposed would be lost. Close the session, so that the next one
         // reports everything again.
@@ -283,6 +294,7 @@ impl Scheduler {
             nodes.extend(assignments.changed_since(&self.assignments).cloned());
             self.assignments = assignments;
         }
+
         // Checking every node is too slow in a large cluster.
         let checks_all = concerned.all || self.sessions.len() <= FULL_CHECK_SESSIONS_MAX;
         let mut diffs = Vec::new();
@@ -294,6 +306,7 @@ impl Scheduler {
             if !is_concerned && !checks_all {
                 continue;
             }
+
             let next = assignment_with(state, &name, &self.assignments);
             if !is_concerned {
                 let sent = without_holders(session.sent.clone());
@@ -307,6 +320,7 @@ impl Scheduler {
                 diffs.push((*id, session.node, diff));
             }
         }
+
         for (id, node, diff) in diffs {
             self.send_to_agent(id, node, ToNode::Diff(Box::new(diff)), fabric);
         }

@@ -21,12 +21,14 @@ pub(crate) fn migrates_across_kernels(lab: &mut VmTestEnv) -> Result<String> {
     if task.node == NEW_KERNEL_NODE {
         lab.cluster.migrate(TASK, OLD_KERNEL_NODE)?;
     }
+
     let release = ensure_newer_kernel(lab)?;
     let cluster = &lab.cluster;
     let task = cluster.await_running(TASK, None)?;
     let counter = GuestCounter::start(cluster.guest(2)?, redis_address(task.ip))?;
     let forth = cluster.migrate(TASK, NEW_KERNEL_NODE)?;
     check_precopy(&forth).context("migration to the newer kernel")?;
+
     let back = migrate_to_older_kernel(cluster, &release)?;
     let tally = counter.stop()?;
     Ok(format!(
@@ -72,6 +74,7 @@ fn migrate_with(cluster: &VmCluster, engine: &str, target: &str) -> Result<()> {
             result => return result.map(drop),
         }
     }
+
     bail!("the clock of {target} keeps falling behind; is the host busy?")
 }
 
@@ -82,12 +85,14 @@ fn ensure_newer_kernel(lab: &mut VmTestEnv) -> Result<String> {
         lab.cluster.machine(3)?.power_on(Kernel::Backports)?;
         lab.cluster.machine(3)?.await_boot()?;
     }
+
     let release = lab.cluster.guest(3)?.run("uname -r", SHORT_TIMEOUT)?.trim().to_owned();
     ensure!(
         release == Kernel::Backports.version(&lab.images)?,
         "machine runs unexpected kernel {release}"
     );
     lab.cluster.await_nodes(3)?;
+
     Ok(release)
 }
 
@@ -102,12 +107,14 @@ fn migrate_to_older_kernel(cluster: &VmCluster, release: &str) -> Result<String>
         collapse_whitespace(&output).contains(&warning),
         "dry run output lacks the warning {warning:?}: {output}"
     );
+
     let before = cluster.await_running(TASK, Some(NEW_KERNEL_NODE))?;
     let migration = cluster.migrate(TASK, OLD_KERNEL_NODE)?;
     let after = cluster.await_running(TASK, Some(OLD_KERNEL_NODE))?;
     ensure!(after.restarts == before.restarts, "task was restarted by the migration");
     only_runs_on(cluster, &[OLD_KERNEL_NODE])?;
     check_precopy(&migration).context("migration to the older kernel")?;
+
     Ok(migration_summary(&migration))
 }
 

@@ -55,6 +55,7 @@ pub(crate) fn check_environment(lab: &mut VmTestEnv) -> Result<String> {
         release.trim() == Kernel::Stable.version(&lab.images)?,
         "machine runs unexpected kernel {release}"
     );
+
     let layout = guest.run(
         "stat -f -c %T /sys/fs/cgroup; cat /proc/1/comm; grep -c cgroup /proc/mounts",
         SHORT_TIMEOUT,
@@ -63,6 +64,7 @@ pub(crate) fn check_environment(lab: &mut VmTestEnv) -> Result<String> {
         layout == "cgroup2fs\nsystemd\n1\n",
         "expected systemd and a single cgroup v2 mount, found: {layout}"
     );
+
     Ok(format!("Linux {}", release.trim()))
 }
 
@@ -107,12 +109,14 @@ fn kernel_tests(lab: &mut VmTestEnv) -> Result<String> {
             let ok = output.text.lines().filter(|line| line.ends_with("... ok")).count();
             passed += ok;
             println!("vm:         {part}: {ok} tests");
+
             if output.status != 0 {
                 println!("{}", output.text);
                 failures.push(part);
             }
         }
     }
+
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(format!("{passed} tests"))
 }
@@ -182,6 +186,7 @@ fn end_to_end(lab: &VmTestEnv, variables: &str, tests: &str) -> Result<String> {
         .find(|test| test.name == CLUSTER_TESTS)
         .context("end-to-end test binary not found")?;
     mirror_build_layout(&guest, test, &lab.repository)?;
+
     // Write to a file, because leftover processes of a test would keep a pipe open.
     let script = format!(
         "{variables} timeout {} {} {tests} --nocapture --test-threads 1 >/tmp/said 2>&1; code=$?; \

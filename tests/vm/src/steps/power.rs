@@ -54,6 +54,7 @@ pub(crate) fn target_loses_power(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.ctl(&format!("migrate --no-wait {TASK} --to {FAILING_NODE}"))?;
     hold.await_reached()?;
     cut_power(lab)?;
+
     let over = await_phase(&lab.cluster, known, Migration::is_finished)?;
     // The reason depends on what is noticed first: the timeout, or the silent node.
     let why = [FAILING_NODE, "not committed within"].iter().any(|why| over.failure.contains(why));
@@ -63,10 +64,12 @@ pub(crate) fn target_loses_power(lab: &mut VmTestEnv) -> Result<String> {
         over.phase,
         over.failure
     );
+
     let after = lab.cluster.await_running(TASK, Some(&task.node))?;
     ensure!(after.restarts == task.restarts, "task was restarted on the source");
     let tally = counter.stop()?;
     power_on_and_verify(lab, Kernel::Backports, &[&after.node])?;
+
     Ok(format!("aborted ({}), {}", over.failure, client_summary(&tally)))
 }
 
@@ -78,6 +81,7 @@ pub(crate) fn source_loses_power(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.ensure_on()?;
     let cluster = &lab.cluster;
     cluster.ctl("scale workload redis --replicas 2 --wait")?;
+
     let committed = task_on(cluster, TASK, |node| node == FAILING_NODE, FAILING_NODE)?;
     let copied = task_on(cluster, SECOND_TASK, |node| node == FAILING_NODE, FAILING_NODE)?;
     let counter = GuestCounter::start(cluster.guest(1)?, redis_address(committed.ip))?;
@@ -86,6 +90,7 @@ pub(crate) fn source_loses_power(lab: &mut VmTestEnv) -> Result<String> {
     let copying = PausePoint::set(cluster, "machine-1", "target-receiving-pages")?;
     cluster.ctl(&format!("migrate --no-wait {SECOND_TASK} --to machine-1 --copy-timeout 10m"))?;
     copying.await_reached()?;
+
     let releasing = PausePoint::set(cluster, "machine-2", "target-committed")?;
     let _forgetting = PausePoint::set(cluster, FAILING_NODE, "source-committed")?;
     cluster.ctl(&format!("migrate --no-wait {TASK} --to machine-2"))?;
@@ -101,6 +106,7 @@ pub(crate) fn source_loses_power(lab: &mut VmTestEnv) -> Result<String> {
         "task was restarted although its migration was committed"
     );
     ensure!(after.epoch > committed.epoch, "task's epoch did not increase with the commit");
+
     let aborted = await_phase(cluster, known, Migration::is_finished)?;
     // The reason depends on what is noticed first: the silent node, or its broken memory stream.
     let why =
@@ -111,15 +117,18 @@ pub(crate) fn source_loses_power(lab: &mut VmTestEnv) -> Result<String> {
         aborted.phase,
         aborted.failure
     );
+
     let restarted =
         wait::until("the second task to restart on another node", LONG_TIMEOUT, || {
             let task = cluster.task(SECOND_TASK)?;
             Ok((task.phase == "running" && task.node != FAILING_NODE).then_some(task))
         })?;
+
     ensure!(
         restarted.epoch > copied.epoch,
         "epoch of {SECOND_TASK} did not increase when it was rescheduled"
     );
+
     let tally = counter.stop()?;
     power_on_and_verify(lab, Kernel::Stable, &[&after.node, &restarted.node])?;
     let moved = await_phase(&lab.cluster, known + 1, Migration::is_finished)?;
@@ -129,6 +138,7 @@ pub(crate) fn source_loses_power(lab: &mut VmTestEnv) -> Result<String> {
         moved.phase,
         moved.failure
     );
+
     Ok(format!(
         "{TASK} continued on {}, {}; {SECOND_TASK} restarted on {} ({})",
         after.node,
@@ -185,11 +195,13 @@ pub(crate) fn all_reboot(lab: &mut VmTestEnv) -> Result<String> {
         earlier.push(guest.run(boot_id, SHORT_TIMEOUT)?);
         guest.run("systemd-run -q --on-active=1 systemctl reboot", SHORT_TIMEOUT)?;
     }
+
     for (guest, earlier) in guests.iter().zip(&earlier) {
         wait::until("a machine to reboot", BOOT_TIMEOUT, || {
             Ok(Some(guest.run(boot_id, SHORT_TIMEOUT)?).filter(|now| now != earlier))
         })?;
     }
+
     lab.cluster.await_nodes(3)?;
     // The cluster shows a node's pre-reboot task states until its agent reports.
     let tasks = wait::until("every task to run once", BOOT_TIMEOUT, || {
@@ -201,6 +213,7 @@ pub(crate) fn all_reboot(lab: &mut VmTestEnv) -> Result<String> {
         )?;
         Ok(Some(tasks))
     })?;
+
     for (before, after) in before.iter().zip(&tasks) {
         ensure!(
             after.ip == before.ip,
@@ -209,6 +222,7 @@ pub(crate) fn all_reboot(lab: &mut VmTestEnv) -> Result<String> {
             after.ip
         );
     }
+
     let counter = GuestCounter::start(lab.cluster.guest(1)?, redis_address(tasks[0].ip))?;
     let tally = counter.stop()?;
     Ok(format!(

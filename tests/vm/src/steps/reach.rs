@@ -28,16 +28,19 @@ pub(crate) fn system_container(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     cluster.ctl(&format!("image import {MOUNT}/images/debian.tar"))?;
     apply(cluster, "debian", "native", json!({ "image": "debian:13", "systemd": true }))?;
+
     let home = cluster.await_running("debian-0", None)?.node;
     let run = |script: &str| cluster.ctl(&format!("exec debian-0 -- sh -c '{script}'"));
     wait::until_ok("systemd to boot", LONG_TIMEOUT, || {
         run("systemctl is-system-running --wait").map(drop)
     })?;
     run("systemctl set-property --runtime cron MemoryMax=32M CPUWeight=50")?;
+
     let state = "systemctl is-system-running; systemctl show ssh cron systemd-journald -p MainPID,ActiveState
         cd /sys/fs/cgroup/system.slice/cron.service; cat memory.max cpu.weight pids.max pids.current";
     let before = run(state)?;
     ensure!(before.contains("33554432\n50\n"), "systemd didn't apply the limits: {before}");
+
     let migration = cluster.migrate("debian-0", other_than(&home))?;
     let after = run(state)?;
     ensure!(after == before, "before:\n{before}\nafter:\n{after}");
@@ -46,6 +49,7 @@ pub(crate) fn system_container(lab: &mut VmTestEnv) -> Result<String> {
          --sync && journalctl -g moved",
     )?;
     cluster.ctl("delete workload debian")?;
+
     Ok(migration_summary(&migration))
 }
 
@@ -54,6 +58,7 @@ pub(crate) fn cpu_baseline(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     cluster.ctl(&format!("image import {MOUNT}/images/python.tar"))?;
     cluster.ctl(&format!("image import {MOUNT}/images/caddy.tar"))?;
+
     let python = |first: &[&str]| json!({ "image": "python:3.11", "command": ([first, &["/usr/bin/python3", "-c", COMPUTES]].concat()) });
     let caddy = json!({ "image": "caddy:2", "command": ["caddy", "respond", "--listen", ":8080", "alive"] });
     let workloads = [
@@ -64,16 +69,20 @@ pub(crate) fn cpu_baseline(lab: &mut VmTestEnv) -> Result<String> {
         // nothing.
         ("ignorant", "x86-64-v2", python(&["env", "-i"])),
     ];
+
     for command in ["cordon machine-1", "cordon machine-2"].iter() {
         cluster.ctl(command).map(drop)?;
     }
+
     for (name, baseline, container) in workloads.clone() {
         apply(cluster, name, baseline, container)?;
         cluster.await_running(&format!("{name}-0"), Some("machine-3"))?;
     }
+
     for command in ["uncordon machine-1", "uncordon machine-2"].iter() {
         cluster.ctl(command).map(drop)?;
     }
+
     let refusal = format!("{:?}", cluster.migrate("native-0", "machine-1").err());
     ensure!(refusal.contains("lacks CPU features of the source"), "{refusal}");
     let request = || cluster.ctl("exec caddy-0 -- wget -q -O - 127.0.0.1:8080");
@@ -81,9 +90,11 @@ pub(crate) fn cpu_baseline(lab: &mut VmTestEnv) -> Result<String> {
     for task in ["python-0", "ignorant-0"] {
         wait_for_progress(cluster, task)?;
     }
+
     for task in ["python-0", "caddy-0", "ignorant-0"] {
         cluster.migrate(task, "machine-1")?;
     }
+
     wait_for_progress(cluster, "python-0")?;
     ensure!(request()? == "alive", "Caddy's answer changed");
     wait::until_ok("the task without the switches to crash", SHORT_TIMEOUT, || {
@@ -91,9 +102,11 @@ pub(crate) fn cpu_baseline(lab: &mut VmTestEnv) -> Result<String> {
         ensure!(task.contains("132") || task.contains("SIGILL"), "{task}");
         Ok(())
     })?;
+
     for (name, ..) in workloads.iter() {
         cluster.ctl(&format!("delete workload {name}")).map(drop)?;
     }
+
     Ok(String::from("glibc, OpenSSL and Go run on; without the switches, SIGILL"))
 }
 
@@ -103,6 +116,7 @@ fn upgrade_cpu(lab: &mut VmTestEnv) -> Result<()> {
     if lab.cluster.await_running(TASK, None)?.node == "machine-3" {
         lab.cluster.migrate(TASK, "machine-2")?;
     }
+
     lab.cluster.guest(3)?.run("sync", SHORT_TIMEOUT)?;
     let machine = lab.cluster.machine(3)?;
     machine.set_cpu_model(NEWER_CPU);
@@ -112,6 +126,7 @@ fn upgrade_cpu(lab: &mut VmTestEnv) -> Result<()> {
         ensure!(lab.cluster.ctl("get node machine-3 -o json")?.contains("avx2"), "no AVX2 yet");
         Ok(())
     })?;
+
     lab.cluster.await_nodes(3)
 }
 

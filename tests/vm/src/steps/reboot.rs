@@ -37,17 +37,20 @@ impl Site for VmCluster {
         let python = shlex::try_join([&["python3", "-u", "-c", script], arguments].concat())?;
         let file = format!("/run/{unit}");
         let is_active = format!("systemctl is-active -q {unit}");
+
         guest.put(
             &file,
             format!("until [ -e {file}.stop ]; do sleep 2; done | {python} >{file}.out 2>&1")
                 .as_bytes(),
         )?;
+
         let start = format!(
             "systemd-run -q --unit={unit} sh {file}; until [ -s {file}.out ]; do sleep 1; done; \
              cat {file}.out"
         );
         let first = guest.run(&start, 2 * LONG_TIMEOUT)?;
         ensure!(first.trim() == "ready", "{first}");
+
         let stop = format!(
             "touch {file}.stop; while {is_active}; do sleep 1; done; tail -n +2 {file}.out"
         );
@@ -67,6 +70,7 @@ fn reboots_in_turn(lab: &mut VmTestEnv) -> Result<String> {
         let import = || cluster.ctl(&format!("image import {MOUNT}/images/{image}.tar")).map(drop);
         wait::until_ok(&format!("{image} to be imported"), 2 * LONG_TIMEOUT, import)?;
     }
+
     let boot_ids = || (1..=3).map(|number| boot_id(cluster, number)).collect::<Result<Vec<_>>>();
     let load = Load { websockets: 1000, transactions_per_second: 2, is_emulated: true };
     let before = boot_ids()?;
@@ -74,6 +78,7 @@ fn reboots_in_turn(lab: &mut VmTestEnv) -> Result<String> {
     let report =
         promise::check(cluster, load, || cluster.admin()?.run(follow, 6 * LONG_TIMEOUT).map(drop))?;
     ensure!(boot_ids()?.iter().all(|id| !before.contains(id)), "a machine hasn't rebooted");
+
     Ok(report.to_string())
 }
 
@@ -92,12 +97,14 @@ fn reboots_plainly(lab: &mut VmTestEnv) -> Result<String> {
     wait::until("the node to be uncordoned", LONG_TIMEOUT, || {
         Ok(cluster.list::<Node>("nodes")?.iter().all(|node| !node.cordoned).then_some(()))
     })?;
+
     let migrated = cluster
         .migrations()?
         .split_off(earlier)
         .into_iter()
         .find(|migration| migration.task == TASK);
     migrated.context("the task wasn't migrated")?;
+
     let task = cluster.task(TASK)?;
     ensure!(task.node != node && task.restarts == 0, "{task:?}");
     Ok(format!("{TASK} migrated from {node} to {}", task.node))

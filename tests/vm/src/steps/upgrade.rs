@@ -27,6 +27,7 @@ pub(crate) fn upgrades(lab: &mut VmTestEnv) -> Result<String> {
                 .guest(machine)?
                 .put(&drop_in, format!("[Service]\nEnvironment={name}={value}\n").as_bytes())?;
         }
+
         // dpkg treats a reinstallation as an upgrade.
         cluster.guest(machine)?.run(&format!("dpkg -i {MOUNT}/packages/*.deb"), LONG_TIMEOUT)?;
         cluster.await_nodes(3)?;
@@ -36,6 +37,7 @@ pub(crate) fn upgrades(lab: &mut VmTestEnv) -> Result<String> {
             })?);
         }
     }
+
     await_cluster_version(cluster)?;
     Ok(format!("{}; {}", moves.join("; "), client_summary(&counter.stop()?)))
 }
@@ -46,9 +48,11 @@ fn migrate_to(cluster: &VmCluster, target: &str) -> Result<Option<String>> {
     if before.node == target {
         return Ok(None);
     }
+
     let migration = cluster.migrate(TASK, target)?;
     let after = cluster.await_running(TASK, Some(target))?;
     ensure!(after.restarts == before.restarts, "task was restarted by the migration");
+
     Ok(Some(migration_summary(&migration)))
 }
 

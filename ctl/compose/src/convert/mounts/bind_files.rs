@@ -39,6 +39,7 @@ pub(super) fn convert(
     let node = mount.node;
     let found = small_files(source, node)?;
     cx.warn_if_outside_project(source, node);
+
     let is_private = |file: &SourceFile| file.mode & 0o004 == 0 || file.path.ends_with(".env");
     let kind = if found.iter().any(is_private) { DataKind::Secret } else { DataKind::Config };
     let name = sanitize_name(&format!("{}{}", service.name, mount.target));
@@ -46,6 +47,7 @@ pub(super) fn convert(
     let entry = |path: &str, from: &str, file: &SourceFile| {
         node.with_keys(&[("path", path), (kind.field(), from), ("mode", file.mode())])
     };
+
     let mut entries = Vec::new();
     let mut is_flat = source.is_dir() && inner.is_empty();
     for file in &found {
@@ -54,6 +56,7 @@ pub(super) fn convert(
         if inner.iter().any(|other| target.starts_with(other.target)) {
             continue;
         }
+
         let key = key_for(if below.is_empty() { "file" } else { &below });
         is_flat &= key == below && file.mode() == found[0].mode();
         let from = cx.store(
@@ -64,6 +67,7 @@ pub(super) fn convert(
         )?;
         entries.push(entry(&target.to_string_lossy(), &from, file));
     }
+
     if !mount.read_only {
         cx.report.warn(
             node,
@@ -71,6 +75,7 @@ pub(super) fn convert(
              use a named volume",
         );
     }
+
     // Only a whole-directory mount hides the image's files at that path, as a bind mount does.
     Ok(found
         .first()
@@ -101,6 +106,7 @@ fn small_files(source: &Path, node: &Node) -> Result<Vec<SourceFile>> {
             OBJECT_BYTES_MAX >> 10
         )));
     }
+
     Ok(found)
 }
 
@@ -132,6 +138,7 @@ fn list(source: &Path) -> io::Result<Vec<SourceFile>> {
             }
         }
     }
+
     found.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(found)
 }

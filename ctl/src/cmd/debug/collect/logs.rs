@@ -48,6 +48,7 @@ pub(super) async fn collect(
             );
             return Ok(());
         }
+
         if silent.contains(&task.node) {
             to.record_missing(
                 format_args!("logs/{}.log", task.name()),
@@ -55,6 +56,7 @@ pub(super) async fn collect(
             );
             continue;
         }
+
         for wanted in logs_of(task) {
             let node_responded = collect_one(to, client, &wanted).await?;
             if !node_responded {
@@ -63,6 +65,7 @@ pub(super) async fn collect(
             }
         }
     }
+
     Ok(())
 }
 
@@ -72,6 +75,7 @@ fn logs_of(task: &Task) -> impl Iterator<Item = LogSource<'_>> {
         .iter()
         .map(|one| one.name.as_str())
         .chain(task.containers.is_empty().then_some(""));
+
     let runs = [false, true].into_iter().take(if task.restarts > 0 { 2 } else { 1 });
     names.flat_map(move |container| {
         runs.clone().map(move |previous| LogSource { task, container, previous })
@@ -92,6 +96,7 @@ async fn collect_one(
     };
     let name = format!("logs/{whose}{}.log", if previous { ".previous" } else { "" });
     to.show_progress(format_args!("reading the log of {}", task.name()));
+
     let request = LogsRequest {
         task: task.name().into(),
         container: container.into(),
@@ -99,6 +104,7 @@ async fn collect_one(
         previous,
         ..Default::default()
     };
+
     let mut tail = LogTail::new(MAX_LOG_BYTES);
     // Redact before truncating, so that no fragment of a value survives.
     let mut keep = |line: LogLine| tail.push(to.secrets.redact(&format_line(&line)));
@@ -107,6 +113,7 @@ async fn collect_one(
         Some(limit) => tokio::time::timeout(limit, reading).await.ok(),
         None => Some(reading.await),
     };
+
     let (whole, node_responded) = match &ended {
         Some(Ok(())) => (true, true),
         // The previous container ran on another node.
@@ -120,11 +127,13 @@ async fn collect_one(
             (false, false)
         }
     };
+
     let text = tail.text();
     if whole || !text.is_empty() {
         to.add(&name, &text)?;
         to.parts.task_logs += 1;
     }
+
     Ok(node_responded)
 }
 

@@ -23,6 +23,7 @@ fn frozen_source_of_unrecorded_migration_stays_frozen() {
         let failure = "the source node's agent restarted during the migration".into();
         assert_eq!(node.milestone(&undecided), Some(Milestone::Failed { failure }), "{phase:?}");
     }
+
     // This migration was requested later, so nothing has been sent for it.
     let next = assignment(&run, &[migration(Side::Source, MigrationPhase::Reserved)]);
     assert_eq!((node.milestone(&next), node.step(&next)), (None, vec![InstanceAction::Thaw]));
@@ -40,14 +41,17 @@ fn unresponsive_instance_is_left_alone() {
         let mut node = adopted(instance, InstanceStage::Unresponsive);
         let assigned = assignment(&tasks, &[migration(part.0, part.1)]);
         assert_eq!(node.step(&assigned), [], "{part:?}");
+
         let reports = StatusReports::new(&assigned, &node.observed);
         assert!(reports.migrations.is_empty(), "{part:?}");
+
         // The scheduler ignores the `Unknown` phase.
         assert!(
             reports.tasks.values().all(|report| report.phase == TaskPhase::Unknown),
             "{part:?}"
         );
     }
+
     assert_eq!(
         adopted("redis-0@1", InstanceStage::Unresponsive).step(&assignment(&[], &[])),
         [InstanceAction::Remove]

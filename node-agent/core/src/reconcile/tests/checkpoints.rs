@@ -17,6 +17,7 @@ fn checkpoint_request(name: &str, leave_running: bool) -> CheckpointAssignment {
         "kind": "service", "replicas": 1, "template": {"containers": [{"name": "main", "image": "redis:7"}]},
     });
     let params = migration(Side::Source, MigrationPhase::Prepared).params;
+
     CheckpointAssignment {
         checkpoint: name.parse().unwrap(),
         subject: CheckpointSubject {
@@ -79,6 +80,7 @@ fn checkpoint_is_taken_once_and_reported() {
     assert_eq!((node.step(&wanted), checkpoint_event(&node, &wanted)), (vec![], None));
     node.observe("redis-0@1", captured(false));
     assert_eq!(node.step(&wanted), []);
+
     let taken = CheckpointEvent::Taken { file: file(), stats: CheckpointStats::default() };
     assert_eq!(checkpoint_event(&node, &wanted), Some(taken));
     let next = with_checkpoint(&checkpoint_request("two", true));
@@ -105,6 +107,7 @@ fn canceled_checkpoint_resumes_task() {
     node.step(&with_checkpoint(&checkpoint_request("one", false)));
     node.observe("redis-0@1", captured(true));
     assert_eq!(node.step(&assignment(&[task(1, DesiredState::Run)], &[])), [InstanceAction::Thaw]);
+
     let mut node = running();
     node.step(&with_checkpoint(&checkpoint_request("one", true)));
     assert_eq!(
@@ -128,6 +131,7 @@ fn failed_checkpoint_thaws_task() {
         Some(CheckpointEvent::Failed { failure: "no room".into() })
     );
     node.observe("redis-0@1", InstanceEvent::Thawed);
+
     assert_eq!(node.step(&wanted), [], "a failed checkpoint is not retried");
 }
 
@@ -145,6 +149,7 @@ fn exit_during_checkpoint_fails_it() {
         checkpoint_event(&node, &wanted),
         Some(CheckpointEvent::Failed { failure: "it is gone".into() })
     );
+
     assert_eq!(node.observed.instances[&"redis-0@1".parse().unwrap()].stage, InstanceStage::Exited);
 }
 
@@ -155,6 +160,7 @@ fn restore_is_retried_until_container_has_run() {
     let wanted = assignment(std::slice::from_ref(&restored), &[]);
     let mut node = TestNode::default();
     assert_eq!(node.step(&wanted), [InstanceAction::Start(restored.clone())]);
+
     // The shim exits with an error before the worker reports the failure.
     node.observe("redis-0@1", exit(255));
     node.observe("redis-0@1", InstanceEvent::StartFailed { message: "no file".into() });
@@ -164,6 +170,7 @@ fn restore_is_retried_until_container_has_run() {
         [InstanceAction::Start(restored)],
         "must not fall back to the image"
     );
+
     node.observe("redis-0@1", InstanceEvent::Started);
     node.observe("redis-0@1", exit(1));
     node.now_ms = 120_000;
@@ -179,6 +186,7 @@ fn interrupted_restore_is_retried_from_checkpoint() {
     let mut restored =
         TaskAssignment { restore: Some("one".parse().unwrap()), ..task(1, DesiredState::Run) };
     Arc::make_mut(&mut restored.template).restart.mode = RestartMode::Never;
+
     let wanted = assignment(std::slice::from_ref(&restored), &[]);
     for (stage, phase, next) in [
         (InstanceStage::Broken, TaskPhase::Preparing, InstanceAction::Start(restored.clone())),
@@ -193,6 +201,7 @@ fn interrupted_restore_is_retried_from_checkpoint() {
         found.last_exit =
             Some(Exit { code: 255, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 });
         node.observed.instances.insert("redis-0@1".parse().unwrap(), found);
+
         let reported = StatusReports::new(&wanted, &node.observed)
             .tasks
             .into_values()
@@ -215,6 +224,7 @@ fn file_is_reported_again_if_node_is_not_a_holder() {
         ..checkpoint_request("one", true)
     };
     let known = CheckpointAssignment { holders: vec![here], ..released.clone() };
+
     let other = CheckpointFile { digest: "sha256:2".into(), ..file() };
     assert_eq!(
         reports(&BTreeMap::new(), known.clone()),
@@ -222,6 +232,7 @@ fn file_is_reported_again_if_node_is_not_a_holder() {
     );
     assert_eq!(reports(&kept, known), []);
     assert_eq!(reports(&kept, released.clone()), reports(&BTreeMap::new(), released.clone()));
+
     assert_eq!(
         reports(
             &kept,

@@ -30,6 +30,7 @@ fn task_is_unready_until_probe_succeeds() {
             reason: "readiness: no result yet".into(),
         }),
     );
+
     assert_eq!(reported(&node, &run), (TaskPhase::Preparing, true, String::new()));
     node.observe("redis-0@1", InstanceEvent::Started);
     assert_eq!(
@@ -37,6 +38,7 @@ fn task_is_unready_until_probe_succeeds() {
         (TaskPhase::Running, false, "readiness: no result yet".into())
     );
     node.observe("redis-0@1", InstanceEvent::HealthChanged(HealthStatus::Ready));
+
     assert_eq!(reported(&node, &run), (TaskPhase::Running, true, String::new()));
 }
 
@@ -46,12 +48,14 @@ fn unhealthy_container_restarts_with_backoff() {
     let run = assignment(&[task(1, DesiredState::Run)], &[]);
     node.step(&run);
     node.observe("redis-0@1", InstanceEvent::Started);
+
     let first = probe_targets(&run, &node.observed);
     node.observe("redis-0@1", unhealthy());
     assert!(matches!(node.step(&run)[..], [InstanceAction::Stop { .. }]));
     assert_eq!(node.step(&run), [], "one worker at a time");
     assert!(probe_targets(&run, &node.observed).is_empty());
     node.observe("redis-0@1", exit(0));
+
     let why = "readiness: HTTP 503 from :80/, 3 times in a row".into();
     assert_eq!(reported(&node, &run), (TaskPhase::BackOff, true, why));
     assert_eq!(node.step(&run), [], "the container is in restart backoff");
@@ -59,6 +63,7 @@ fn unhealthy_container_restarts_with_backoff() {
     assert_eq!(node.step(&run), [InstanceAction::Start(task(1, DesiredState::Run))]);
     node.observe("redis-0@1", InstanceEvent::Started);
     assert!(reported(&node, &run).1, "a restart resets the health status");
+
     assert_ne!(probe_targets(&run, &node.observed), first, "each run has its own probe results");
 }
 
@@ -75,9 +80,11 @@ fn restart_policy_applies_to_unhealthy_container() {
             &[],
         );
         node.step(&run);
+
         for event in [InstanceEvent::Started, unhealthy()] {
             node.observe("redis-0@1", event);
         }
+
         node.step(&run);
         node.observe("redis-0@1", exit(0));
         assert_eq!(reported(&node, &run).0, phase, "{mode:?}");

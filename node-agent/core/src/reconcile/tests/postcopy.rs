@@ -27,11 +27,13 @@ fn source_is_retained_until_target_is_filled() {
     assert_eq!(node.step(&committed), [], "the send worker finishes on its own");
     node.observe("redis-0@1", InstanceEvent::Sent { stats: MigrationStats::default() });
     assert_eq!(node.step(&committed), [InstanceAction::Retain]);
+
     let resumed = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Resumed)]);
     assert_eq!((node.step(&resumed), node.milestone(&resumed)), (vec![], None));
     let filled = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Filled)]);
     assert_eq!(node.step(&filled), [InstanceAction::Remove]);
     node.observe("redis-0@1", InstanceEvent::Removed);
+
     assert_eq!(node.milestone(&filled), Some(Milestone::Cleaned));
 }
 
@@ -61,15 +63,18 @@ fn target_reports_filled() {
     let mut adopted = Instance::new(InstanceStage::Running, 0);
     adopted.filling = true;
     node.observed.instances.insert("redis-0@2".parse().unwrap(), adopted);
+
     let at = |phase| {
         assignment(&[task(2, DesiredState::Run)], &[postcopy_migration(Side::Target, phase)])
     };
     let resumed = at(MigrationPhase::Resumed);
     assert_eq!(node.milestone(&at(MigrationPhase::Committed)), Some(Milestone::Resumed));
     assert_eq!(node.milestone(&resumed), None);
+
     let mut ended = TestNode { observed: node.observed.clone(), now_ms: 0 };
     node.observe("redis-0@2", InstanceEvent::Filled);
     assert_eq!(node.milestone(&resumed), Some(Milestone::Filled));
     ended.observe("redis-0@2", exit(137));
+
     assert_eq!(ended.milestone(&resumed), Some(Milestone::Filled));
 }

@@ -59,6 +59,7 @@ impl LockEntry {
         let [_number, kind, state, access, holder, file, start, last] = fields.as_slice() else {
             return None;
         };
+
         let kind = match (*kind, *state) {
             ("POSIX", _) => LockKind::Posix,
             ("OFDLCK", _) => LockKind::OpenFile,
@@ -66,6 +67,7 @@ impl LockEntry {
             ("LEASE", "ACTIVE") => LockKind::Lease,
             _ => return None,
         };
+
         let access = match *access {
             "READ" => LockAccess::Read,
             "WRITE" => LockAccess::Write,
@@ -102,6 +104,7 @@ impl fmt::Display for FileLock {
             LockKind::Flock => write!(f, "a {access} lock (flock)")?,
             LockKind::Lease => write!(f, "a {access} lease")?,
         }
+
         match (self.start, self.last) {
             (0, None) => Ok(()),
             (start, None) => write!(f, " of bytes {start} to EOF"),
@@ -129,12 +132,14 @@ mod tests {
             707,
             "a POSIX read lock of bytes 120 to 127",
         );
+
         check(
             "3: OFDLCK ADVISORY  READ -1 fe:00:26 8 EOF",
             -1,
             "an open file description read lock of bytes 8 to EOF",
         );
         check("4: FLOCK  ADVISORY  WRITE 707 fe:00:26 0 EOF", 707, "a write lock (flock)");
+
         check("5: LEASE  ACTIVE    READ 707 fe:00:26 0 EOF", 707, "a read lease");
     }
 

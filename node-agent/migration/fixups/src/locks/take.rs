@@ -19,6 +19,7 @@ pub(super) fn acquire(
     let mut call = |number, command: i32, argument| {
         session.syscall(number, [fd, command.cast_unsigned().into(), argument, 0, 0, 0]).map(drop)
     };
+
     match (lock.kind, lock.access) {
         (LockKind::Flock, LockAccess::Read) => {
             call(libc::SYS_flock, libc::LOCK_SH | libc::LOCK_NB, 0)

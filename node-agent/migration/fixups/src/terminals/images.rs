@@ -115,6 +115,7 @@ fn add_paths(entries: &mut Vec<Vec<u8>>) -> io::Result<()> {
         .map(|entry| File::decode(entry.as_slice()))
         .collect::<Result<Vec<_>, _>>()?;
     let mut id = files.iter().map(|file| file.id).max().unwrap_or(0);
+
     for (at, mut file) in files.into_iter().enumerate() {
         let has_unknown_fields = file.encoded_len() < entries[at].len();
         let Some(terminal) = file.terminal.as_mut().filter(|terminal| terminal.named.is_none())
@@ -134,6 +135,7 @@ fn add_paths(entries: &mut Vec<Vec<u8>>) -> io::Result<()> {
         entries[at] = file.encode_to_vec();
         entries.push(File { kind: NAMED, id, named: Some(named), terminal: None }.encode_to_vec());
     }
+
     Ok(())
 }
 
@@ -150,6 +152,7 @@ fn add_session(entries: &mut [Vec<u8>], terminal: &mut Terminal) -> io::Result<(
             entry.extend(wanted.encode_to_vec());
         }
     }
+
     Ok(())
 }
 
@@ -168,5 +171,6 @@ fn patch(
         edit(&mut entries)?;
         fs::write(path, [magic, &join_body(entries)].concat())
     };
+
     Ok(rewrite().path_context("add terminal information to CRIU image", path)?)
 }

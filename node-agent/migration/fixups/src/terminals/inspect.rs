@@ -54,6 +54,7 @@ impl ProcessTerminals {
     pub fn read(pid: i32, descriptors: &[i32]) -> io::Result<Self> {
         let stat = Stat::from_read(fs::read(format!("/proc/{pid}/stat"))?.as_slice())
             .map_err(io::Error::other)?;
+
         // The process name may contain arbitrary bytes.
         let status =
             String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/status"))?).into_owned();
@@ -63,6 +64,7 @@ impl ProcessTerminals {
                 .and_then(|all| all.split_whitespace().last()?.parse().ok())
                 .ok_or(io::ErrorKind::InvalidData)
         };
+
         let fetch = |fd: &i32| duplicate_fd(pidfd(pid).ok()?, *fd).ok();
         Ok(Self {
             pid,
@@ -88,6 +90,7 @@ impl TerminalFd {
             (SLAVE_MAJOR, _) => TerminalDevice::Slave,
             _ => return None,
         };
+
         let size = tcgetwinsize(fd)
             .ok()
             .map(|size| [size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel]);

@@ -63,10 +63,12 @@ pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> 
         holder(number, TerminalDevice::Master, processes).is_none()
             && session(number, processes).is_none()
     };
+
     let living: BTreeSet<u32> =
         descriptors(processes).filter_map(|(_, open)| open.size.and(open.number)).collect();
     let no_session = living.into_iter().filter(|number| has_no_session(*number));
     let leaders = processes.iter().filter(|process| process.is_leader);
+
     leaders
         .filter(|leader| leader.terminal.is_some_and(|number| opener(number, processes).is_none()))
         .map(|leader| (leader, TerminalBlocker::NotOpen))
@@ -98,6 +100,7 @@ pub(super) fn corrections(
             (!wanted.members.contains(&process.name.pid)).then_some(TerminalIoctl::DropControlling)
         }
     };
+
     Some(
         members(number, processes)
             .filter_map(|process| Some((process.pid, request(process)?)))
@@ -110,6 +113,7 @@ fn terminal(number: u32, processes: &[ProcessTerminals]) -> Terminal {
         .find_map(|(_, open)| open.size.filter(|_| open.number == Some(number)));
     let session = session(number, processes);
     let opener = opener(number, processes).map(|process| process.name.pid);
+
     // CRIU may count the session leader among the processes that have the terminal open.
     let leader =
         session.as_ref().map(|session| session.leader).filter(|leader| Some(*leader) < opener);

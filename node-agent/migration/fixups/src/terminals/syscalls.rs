@@ -73,6 +73,7 @@ pub(super) fn inject_ioctl(
             }
         }
     }?;
+
     session.close(fd)
 }
 
@@ -94,6 +95,7 @@ fn set_empty_foreground(
     let pid = Pid::from_raw(session.context("wait for a temporary child", ptrace::await_any())?.0);
     let done = call(session, libc::SYS_setpgid, [word(child), 0, 0])
         .and_then(|_| set_foreground(session, fd, child));
+
     // The parent can reap its child only after the tracer has seen it exit.
     let ended = kill(pid, Signal::SIGKILL).and_then(|()| waitpid(pid, Some(WaitPidFlag::__WALL)));
     session.context("kill a temporary child", ended.map_err(Into::into))?;
@@ -104,6 +106,7 @@ fn set_empty_foreground(
 /// it exits.
 fn fork_stopped(session: &mut InjectionSession, number: Option<i32>) -> Result<i32, InjectError> {
     const ARGUMENTS_BYTES: u64 = 80;
+
     session.with_scratch_page(|session, page| {
         let flags = word(libc::CLONE_PTRACE | libc::CLONE_VM | libc::CLONE_FILES);
         let [list, length, number] =
@@ -114,6 +117,7 @@ fn fork_stopped(session: &mut InjectionSession, number: Option<i32>) -> Result<i
             page,
             &[flags, 0, 0, 0, 0, 0, 0, 0, list, length, number].map(u64::to_ne_bytes).concat(),
         )?;
+
         call(session, libc::SYS_clone3, [page, ARGUMENTS_BYTES, 0])
     })
 }

@@ -116,6 +116,7 @@ impl TerminalSetup {
             }
             self.masters.insert(terminal.number, (terminal, master));
         }
+
         Ok(())
     }
 
@@ -178,6 +179,7 @@ impl SyscallEntry {
             rax: orig_rax,
             ..self.registers
         })?;
+
         done
     }
 
@@ -191,6 +193,7 @@ impl SyscallEntry {
         ptrace::resume(self.pid, ResumeMode::UntilSyscall, 0)
             .and_then(|()| ptrace::await_stop(self.pid))
             .map_err(Trace)?;
+
         let done = InjectionSession::at_syscall_exit(self.pid, work)?;
         // Each injection session overwrites the ptrace options. The first session precedes the
         // first fork.

@@ -128,6 +128,7 @@ impl fmt::Display for PendingSockets {
             (self.half_open as usize, "TCP handshakes in progress"),
             (self.unread as usize, "bytes of unread UDP datagrams"),
         ];
+
         let others = others
             .iter()
             .filter(|(count, _)| *count > 0)
@@ -148,6 +149,7 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     let requests = [&[unix_request()][..], &handshakes, &of(libc::IPPROTO_UDP, u32::MAX)].concat();
     let mut responses = query(pid, requests)?.into_iter();
     add_unix(&responses.next().transpose()?.unwrap_or_default(), &mut found);
+
     let messages =
         responses.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
     let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE_BYTES);
@@ -156,10 +158,12 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     for message in beginning.iter() {
         add_inet(message, &mut found);
     }
+
     found.closed_peer_inodes = sockets_with_closed_peer(pid, &ending)?;
     found.unsent = ending.iter().filter(|message| is_closed_with_unsent_data(message)).count();
     let datagrams = responses.filter_map(Result::ok).flatten();
     found.unread = datagrams.map(|message| read_u32(&message, RECV_QUEUE_OFFSET)).sum();
+
     Ok(found)
 }
 
@@ -352,6 +356,7 @@ fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
             _other => {}
         }
     }
+
     // A datagram socket isn't shut down when its peer closes, and it is never in an accept queue.
     closed |= i32::from(message[1]) == libc::SOCK_DGRAM;
     // A closed peer has no inode. CRIU can restore a socket in that state (every JVM has one).
@@ -378,6 +383,7 @@ fn add_unix(messages: &Bodies, found: &mut PendingSockets) {
             (i32::from(message[1]) == libc::SOCK_DGRAM && socket.name.is_some()).then_some(socket),
         );
     }
+
     // Unnamed senders can't be mixed up.
     if named.len() > 1 {
         found.unix_unread =
@@ -410,6 +416,7 @@ fn address(message: &[u8], (port, ip): EndpointOffsets) -> SocketAddr {
     let port = u16::from_be_bytes([message[port], message[port + 1]]);
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&message[ip..ip + 16]);
+
     let ip = if i32::from(message[0]) == libc::AF_INET {
         IpAddr::from(Ipv4Addr::new(bytes[0], bytes[1], bytes[2], bytes[3]))
     } else {
@@ -449,6 +456,7 @@ mod tests {
             all.into_iter().find(|waiting| waiting.inode == inode(&listener))
         };
         assert_eq!(waiting(), None);
+
         let address = listener.local_addr().unwrap();
         let client = TcpStream::connect(address).unwrap();
         let from = (address.port(), client.local_addr().unwrap());
@@ -457,6 +465,7 @@ mod tests {
             Some(AcceptQueue { address, connections: 1, inode: inode(&listener) })
         );
         assert!(not_accepted(own()).unwrap().contains(&from));
+
         let _accepted = listener.accept().unwrap();
         assert_eq!(waiting(), None);
         assert!(!not_accepted(own()).unwrap().contains(&from));

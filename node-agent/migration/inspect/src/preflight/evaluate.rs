@@ -32,15 +32,18 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
         let condition = ProcessCondition::ChangedRoot(root.clone());
         blockers.push(Blocker::Process { process: facts.init.name.clone(), condition });
     }
+
     let members: BTreeSet<i32> = facts.processes.iter().map(|process| process.pid).collect();
     let inside: BTreeSet<u64> = facts.mounts.iter().map(|mount| mount.id).collect();
     let open: BTreeSet<u64> = sockets(&facts.processes).map(|(_, fd)| fd.file.1).collect();
+
     for one in &facts.processes {
         blockers.extend(process(one, &facts.init, &members));
         blockers.extend(conditions::conditions(one, facts));
         blockers.extend(one.descriptors.iter().filter_map(|fd| descriptor(one, fd, &inside)));
         blockers.extend(one.mappings.iter().filter_map(|mapping| mapped(one, mapping)));
     }
+
     blockers.extend(
         sockets(&facts.processes).filter_map(|(of, fd)| outside_peer(of, fd, facts, &open)),
     );
@@ -48,6 +51,7 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
     blockers.extend(locked(facts, &members));
     blockers.extend(facts.over_limit.clone());
     blockers.extend(facts.cgroup_setting.clone().map(|file| Blocker::Cgroup { file }));
+
     blockers
 }
 
@@ -59,6 +63,7 @@ pub(super) fn count_objects(facts: &ContainerFacts) -> ObjectCounts {
         descriptors().filter(|fd| fd.link.starts_with("socket:")).map(|fd| fd.file).collect();
     let (sessions, pids): (BTreeSet<_>, BTreeSet<_>) =
         all().map(|one| (one.session, one.name.pid)).unzip();
+
     ObjectCounts {
         processes: facts.processes.len() as u64,
         threads: all().map(|process| process.threads).sum(),
@@ -95,18 +100,22 @@ fn process(process: &ProcessFacts, init: &ProcessFacts, members: &BTreeSet<i32>)
     if process.tracer != 0 && !members.contains(&process.tracer) {
         blockers.push(Blocker::Traced { process: name(), by: process.tracer });
     }
+
     // The init process's parent is always outside the container.
     let born_inside = process.pid == init.pid || members.contains(&process.parent);
     if !born_inside || process.session == 0 {
         blockers.push(Blocker::Entered { process: name() });
     }
+
     // An exiting process has already lost its namespaces and doesn't block a migration.
     if !process.namespaces.contains_key("net") {
         return blockers;
     }
+
     let other = |kind: &&String| process.namespaces.get(*kind) != init.namespaces.get(*kind);
     let own = init.namespaces.keys().filter(other);
     blockers.extend(own.map(|kind| Blocker::Namespace { process: name(), kind: kind.clone() }));
+
     blockers
 }
 
@@ -115,10 +124,12 @@ fn descriptor(process: &ProcessFacts, fd: &Descriptor, inside: &BTreeSet<u64>) -
     if let Some(object) = unsupported(fd) {
         return Some(Blocker::Descriptor { process: name(), fd: fd.fd, object });
     }
+
     // A memfd is on a kernel-internal mount.
     if !fd.link.starts_with('/') || fd.link.starts_with("/memfd:") {
         return None;
     }
+
     if !inside.contains(&fd.mount) {
         return Some(Blocker::OutsideFile {
             process: name(),
@@ -126,12 +137,14 @@ fn descriptor(process: &ProcessFacts, fd: &Descriptor, inside: &BTreeSet<u64>) -
             path: PathBuf::from(&fd.link),
         });
     }
+
     if fd.is_replaced {
         return Some(Blocker::Replaced {
             process: name(),
             path: fd.link.trim_end_matches(" (deleted)").into(),
         });
     }
+
     deleted(process, &fd.link, fd.deleted_bytes.filter(|_| fd.storage == Storage::Other))
 }
 
@@ -162,10 +175,12 @@ fn unsupported(fd: &Descriptor) -> Option<UnsupportedObject> {
     if let Some(number) = fd.terminal.filter(|number| *number > TERMINAL_NUMBER_MAX) {
         return Some(UnsupportedObject::Terminal { number });
     }
+
     if let Some(kind) = kernel_object(&fd.link) {
         return (!SUPPORTED_ANON_INODES.contains(&kind))
             .then(|| UnsupportedObject::Kernel { kind: kind.to_owned() });
     }
+
     match (fd.socket, fd.device) {
         // An MPTCP socket also uses an upper layer protocol, but the MPTCP message is more helpful.
         (Some(SocketFacts { family, kind, protocol, .. }), _)
@@ -245,6 +260,7 @@ pub(super) fn unlinked_bytes(processes: &[ProcessFacts]) -> UnlinkedBytes {
     let files = open.chain(mapped.map(|m| ((&m.link, m.inode, m.storage), m.deleted_bytes)));
     let sizes: BTreeMap<_, _> = files.filter_map(|(file, bytes)| Some((file, bytes?))).collect();
     let mut sum = UnlinkedBytes::default();
+
     for ((link, _, storage), bytes) in sizes {
         let is_large = bytes >= PRECOPIED_FILE_BYTES_MIN;
         *match storage {
@@ -255,6 +271,7 @@ pub(super) fn unlinked_bytes(processes: &[ProcessFacts]) -> UnlinkedBytes {
             Storage::Tmpfs | Storage::WritableLayer | Storage::Other => &mut sum.ghosts,
         } += bytes;
     }
+
     sum
 }
 
@@ -275,6 +292,7 @@ fn mapped(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {
     if mapping.link == SECRET_MEMORY {
         return refused(UnsupportedObject::SecretMemory);
     }
+
     // CRIU supports the mapped ring buffer of a packet socket.
     let is_ring = |fd: &Descriptor| {
         fd.link == mapping.link && fd.socket.is_some_and(|socket| socket.family == libc::AF_PACKET)
@@ -282,6 +300,7 @@ fn mapped(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {
     if mapping.link.starts_with("socket:") && !process.descriptors.iter().any(is_ring) {
         return refused(UnsupportedObject::TcpSocket);
     }
+
     match mapping.device {
         Some(device) if device.major != 1 => {
             refused(UnsupportedObject::Device { path: mapping.link.clone() })
@@ -315,6 +334,7 @@ fn outside_peer(
 ) -> Option<Blocker> {
     let socket = facts.unix.get(&fd.file.1)?;
     let peer = socket.peer.filter(|peer| !open.contains(peer))?;
+
     // Peer 0 means not accepted yet. If the listener is in the container, both ends are inside.
     let is_listener = |(inode, other): (&u64, &UnixSocket)| {
         open.contains(inode) && other.waiting.contains(&fd.file.1)
@@ -322,6 +342,7 @@ fn outside_peer(
     if peer == 0 && facts.unix.iter().any(is_listener) {
         return None;
     }
+
     let address = socket.name.clone().or_else(|| facts.unix.get(&peer)?.name.clone());
     Some(Blocker::OutsidePeer { process: process.name.clone(), fd: fd.fd, address })
 }
@@ -350,11 +371,13 @@ fn locked(facts: &ContainerFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
         lock.holder > 0 && !members.contains(&lock.holder) && !own.contains(lock)
     };
     let foreign = facts.locks.iter().filter(is_foreign);
+
     let opener = |file| {
         let all =
             facts.processes.iter().flat_map(|one| one.descriptors.iter().map(move |fd| (one, fd)));
         all.clone().find(|(_, fd)| fd.file == file)
     };
+
     let blocker = |(process, fd): (&ProcessFacts, &Descriptor), by| Blocker::Locked {
         process: process.name.clone(),
         path: PathBuf::from(&fd.link),

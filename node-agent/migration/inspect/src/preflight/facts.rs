@@ -158,6 +158,7 @@ pub(super) fn process(
     let fields = Fields::of(&status);
     let maps = dir.read("maps")?;
     let number = |name| fields.innermost(name).cast_signed();
+
     Ok(ProcessFacts {
         pid,
         name: name_in(&fields, pid),
@@ -205,6 +206,7 @@ fn has_many_signals(pid: i32, status: &Fields<'_>) -> bool {
     let threads = || {
         procfs::process::Process::new(pid).and_then(|process| process.tasks()).into_iter().flatten()
     };
+
     // Only real-time signals (32 and up) can be queued more than once.
     queued.is_some_and(|queued| queued > QUEUED_SIGNALS_MAX)
         && threads()
@@ -237,6 +239,7 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
             Err(cause) => return Err(cause),
         };
     }
+
     Ok(found)
 }
 
@@ -248,6 +251,7 @@ fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Ve
         let Some((range, link)) = mapped(line).filter(|(_, link)| seen.insert(*link)) else {
             continue;
         };
+
         let path = base.join("map_files").join(range);
         let meta = fs::metadata(&path).ok();
         budget.spend(size_of::<Mapping>() + link.len())?;
@@ -259,6 +263,7 @@ fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Ve
             device: meta.as_ref().and_then(device),
         });
     }
+
     Ok(found)
 }
 
@@ -336,11 +341,13 @@ mod tests {
             &mut MemoryBudget::default(),
         )
         .unwrap();
+
         assert!(
             memory(found.pid).own_bytes > 0
                 && memory(found.pid).file_bytes > 0
                 && found.namespaces.len() == SHARED_NAMESPACES.len() + CHILD_NAMESPACES.len()
         );
+
         assert!(!found.bits32 && found.huge_bytes == 0);
         assert!(found.descriptors.iter().any(|fd| {
             fd.socket.is_some_and(|socket| {

@@ -53,6 +53,7 @@ impl ObjectCounts {
                 name,
             )
         };
+
         [
             cost(self.processes, 8_500, 1_000, "processes"),
             cost(self.threads, 1_500, u64::MAX, "threads"),
@@ -93,6 +94,7 @@ mod tests {
             ..Default::default()
         };
         assert!(small.freeze_time() < Duration::from_millis(100));
+
         let haunted = ObjectCounts { zombies: 3000, ..small };
         assert!(haunted.freeze_time() > Duration::from_secs(5));
         assert_eq!(haunted.costliest(), "3000 zombies");

@@ -31,11 +31,13 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
     if let Some(blocker) = inspect_seized(init, freezer)? {
         return Ok(Some(blocker));
     }
+
     if let Some(blocker) =
         check_memory_limit(init, freezer).context("read the container's memory usage")?
     {
         return Ok(Some(blocker));
     }
+
     let condition = ProcessCondition::SharedMemory;
     Ok(sharing_address_space(&pids)
         .pop_last()

@@ -58,14 +58,17 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
         if is_unix && leader.has_empty_datagram(descriptor.fd).unwrap_or(false) {
             conditions.push(ProcessCondition::EmptyDatagram(descriptor.fd));
         }
+
         if descriptor.link.starts_with("socket:")
             && leader.has_tcp_keys(descriptor.fd).unwrap_or(false)
         {
             conditions.push(ProcessCondition::TcpKeys(descriptor.fd));
         }
+
         if descriptor.is_partly_read {
             conditions.push(ProcessCondition::PartlyRead(descriptor.link.clone()));
         }
+
         if is_irreplaceable(descriptor, process)
             && leader.is_linkable(descriptor.fd).unwrap_or(false)
         {

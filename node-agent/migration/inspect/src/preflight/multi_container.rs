@@ -29,6 +29,7 @@ impl PreflightReport {
         self.ghost_bytes += other.ghost_bytes;
         self.deleted_bytes += other.deleted_bytes;
         self.defer_accept_ports.extend(other.defer_accept_ports);
+
         self.bits32 = self.bits32.take().or(other.bits32);
     }
 }
@@ -74,6 +75,7 @@ pub fn have_unix_connection<'a>(
             files.filter(|file| file.file_type().is_socket()).map(|socket| (socket.ino(), number)),
         );
     }
+
     let sockets = diag::unix_sockets(init).map_err(|cause| PreflightError::Init { init, cause })?;
     let mut pairs = sockets.iter().flat_map(|(inode, socket)| {
         socket.peer.iter().chain(&socket.waiting).map(move |other| (inode, other))
@@ -97,6 +99,7 @@ fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = ((u64, u64), Path
     let is_unnamed = |name: &str| name.ends_with(" (deleted)") && !name.starts_with("/SYSV");
     let unnamed = maps.lines().filter_map(MapsLine::parse).filter(|line| is_unnamed(line.name));
     let mapped: Vec<PathBuf> = unnamed.map(|line| map_files_path(pid, line.span)).collect();
+
     Ok(descriptors(pid).map(|fd| fd.path()).chain(mapped).filter_map(|path| {
         let is_copied = |file: &fs::Metadata| {
             file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0)

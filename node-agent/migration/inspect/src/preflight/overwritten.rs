@@ -40,6 +40,7 @@ pub fn find_overwritten_mapping(spec: &DumpSpec, upper_dir: &Path) -> io::Result
             }
         }
     }
+
     Ok(None)
 }
 

@@ -334,6 +334,7 @@ impl Blocker {
             ClosedSender, DeferredHandshake, NoDescriptors, QueuedSignals, SharedMemory,
             ZombiesInChroot,
         };
+
         match self {
             Self::InContainer { blocker, .. } => blocker.timeout(),
             Self::Process { condition: NoDescriptors(_), .. } => Some(LOGIN_TIMEOUT),

@@ -92,9 +92,11 @@ impl TargetRequirements {
                 blockers.push(Blocker::InsufficientCapacity { of, needed, available });
             }
         }
+
         if let Some(process) = self.bits32.clone().filter(|_| !offer.bits32) {
             blockers.push(Blocker::Bits32 { process });
         }
+
         blockers
     }
 }
@@ -173,6 +175,7 @@ mod tests {
             bits32: None,
             ..PreflightReport::default()
         };
+
         TargetRequirements {
             checkpoint_bytes: 20,
             ..TargetRequirements::of(&report, &mounts, 50, "4.2.1")
@@ -210,21 +213,25 @@ mod tests {
             &TargetCapacity { absent, ..offer() },
             &["/proc/kcore", "/sys/fs/cgroup/memory"],
         );
+
         check(
             &needs(),
             &TargetCapacity { memory_bytes: 99, ..offer() },
             &["100 bytes of memory on the target, but only 99 are available"],
         );
+
         check(&needs(), &TargetCapacity { disk_bytes: 0, ..offer() }, &["of disk"]);
         check(
             &needs(),
             &TargetCapacity { checkpoint_bytes: 19, ..offer() },
             &["in the agent's run directory on the"],
         );
+
         check(&TargetRequirements { huge_bytes: 2 << 20, ..needs() }, &offer(), &["of huge pages"]);
         let bits32 = Some(Name { pid: 7, command: "old".into() });
         let old = TargetRequirements { bits32, ..needs() };
         check(&old, &offer(), &["process 7 (old) is a 32-bit binary"]);
+
         check(&old, &TargetCapacity { bits32: true, ..offer() }, &[]);
     }
 

@@ -93,6 +93,7 @@ pub(super) fn check(
             ),
         }
     }
+
     // A pre-copied memfd becomes a named file after this check, and must not take the place of
     // another.
     require!(!memfds.iter().any(|id| named.contains_key(id)), "duplicate file ID in files.img");
@@ -100,11 +101,13 @@ pub(super) fn check(
     for path in sockets.iter() {
         tree.check_socket(path, root)?;
     }
+
     if images.has("remap-fpath") {
         for entry in images.read("remap-fpath")?.entries() {
             check_deleted(images, &entry?, &mut named, tree)?;
         }
     }
+
     let mut seen = BTreeSet::new();
     let mut distinct = named.values().filter(|file| {
         seen.insert((file.path.as_os_str(), file.final_symlink == FinalSymlink::Followed))
@@ -126,6 +129,7 @@ fn add_named_file(
         !is_key && file.number(REGULAR_IS_EXTERNAL)? == 0,
         "{path:?} refers to a file descriptor inherited from the node"
     );
+
     // Ignore `O_NOFOLLOW` in the file's flags: CRIU opens mapped files with different flags.
     let final_symlink = FinalSymlink::Followed;
     // The lowest bit of a `sint32` is its sign.
@@ -136,6 +140,7 @@ fn add_named_file(
         NamedFile { path, final_symlink, mount: mount.map(|number| number / 2) },
     );
     require!(before.is_none(), "duplicate file ID in files.img");
+
     Ok(())
 }
 
@@ -161,11 +166,13 @@ fn check_watches(inotify: &RawMessage<'_>, tree: &MountTree) -> Result<(), Image
             handle.has(HANDLE_PATH),
             "an inotify watch refers to a file that has no path in the container"
         );
+
         // CRIU writes this path with or without a leading slash. For a watched symlink, it opens
         // the symlink itself.
         let path: PathBuf = Path::new("/").join(handle.path(HANDLE_PATH)?).components().collect();
         tree.check(&path, FinalSymlink::NotFollowed)?;
     }
+
     Ok(())
 }
 
@@ -183,6 +190,7 @@ fn check_deleted(
     let remap_id = entry.number(DELETED_REMAP_ID)?;
     let get = |id| named.get(&id).ok_or(MalformedMessage::Field(DELETED_FILE));
     let NamedFile { path, mount, .. } = get(id)?;
+
     let found = match entry.number(DELETED_KIND)? {
         LINKED => tree.check(&get(remap_id)?.path, FinalSymlink::Followed)?,
         GHOST => check_ghost(images, remap_id, path).and_then(|end| tree.check(path, end))?,
@@ -191,6 +199,7 @@ fn check_deleted(
     let is_there =
         *mount == Some(found.id) && tree.check(path, FinalSymlink::NotFollowed)?.id == found.id;
     require!(is_there, "the mount ID of deleted file {path:?} does not match its path");
+
     // If the name has been reused since, CRIU picks a different one.
     named.entry(id).and_modify(|file| file.final_symlink = FinalSymlink::NotFollowed);
     Ok(())

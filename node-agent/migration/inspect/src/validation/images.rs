@@ -39,6 +39,7 @@ impl<'a> ImageDir<'a> {
                 entry.file_type().map_err(failed(dir))?.is_file(),
                 "{name:?} is not a regular file"
             );
+
             let image = name
                 .strip_suffix(".img")
                 .and_then(|image| Some((image.to_owned(), Layout::of(kind(image))?)));
@@ -46,8 +47,10 @@ impl<'a> ImageDir<'a> {
                 image.is_some() || OWN_FILES.contains(&&*name),
                 "unsupported CRIU image type {name:?}"
             );
+
             layouts.extend(image);
         }
+
         Ok(Self { dir, layouts, added_restrictions: BTreeSet::new() })
     }
 
@@ -78,11 +81,13 @@ impl<'a> ImageDir<'a> {
     ) -> Result<Image, ImageValidationError> {
         require!(self.has(name), "{name}.img is missing");
         let path = self.dir.join(format!("{name}.img"));
+
         // Large enough to read most images with one syscall.
         let mut bytes = Vec::with_capacity(16 << 10);
         File::open(&path)
             .and_then(|file| file.take(max_bytes).read_to_end(&mut bytes))
             .map_err(failed(&path))?;
+
         Ok(Image { name: name.to_owned(), bytes })
     }
 
@@ -149,6 +154,7 @@ fn magic_bytes(name: &str) -> usize {
 fn only_set_ids(cgroups: &RawMessage<'_>) -> Result<RawMessage<'static>, MalformedMessage> {
     const SETS: u32 = 1;
     const SET_NUMBER: u32 = 1;
+
     let mut sets = Vec::new();
     let mut emptied = RawMessage::default();
     for set in cgroups.messages(SETS) {
@@ -156,6 +162,7 @@ fn only_set_ids(cgroups: &RawMessage<'_>) -> Result<RawMessage<'static>, Malform
         empty.set_numbers(SET_NUMBER, [set?.number(SET_NUMBER)?]);
         sets.push(empty.encode());
     }
+
     emptied.set_bytes(SETS, sets);
     Ok(emptied)
 }

@@ -77,6 +77,7 @@ pub(super) fn validate(
         );
         require!(table.insert(point.clone(), entry).is_none(), "duplicate mount at {point:?}");
     }
+
     let covered = add_protective_mounts(&mut table, spec, security)?;
     let mut tree = MountTree::default();
     for (point, entry) in &table {
@@ -86,9 +87,11 @@ pub(super) fn validate(
             entry.number(PARENT)?,
         )?;
     }
+
     if !covered.is_empty() {
         images.rewrite(&image, &table.into_values().collect::<Vec<_>>(), covered)?;
     }
+
     Ok(tree)
 }
 
@@ -104,10 +107,12 @@ fn add_protective_mounts(
         if table.contains_key(point) {
             continue;
         }
+
         let (parent, within) = parent(table, point)?;
         let mut cover = parent.clone();
         let mut flags = parent.long(FLAGS)? | libc::MS_RDONLY;
         cover.set_bytes(ROOT, [within.as_os_str().as_encoded_bytes()]);
+
         if let Some(source) = source(spec, point) {
             flags = open_source(source)?.1;
             cover.set_bytes(KEY, [mount_key(point)]);
@@ -115,13 +120,16 @@ fn add_protective_mounts(
             cover.set_numbers(KIND, [TMPFS]);
             cover.set_numbers(DEVICE, unused_number(table, DEVICE));
         }
+
         cover.set_numbers(FLAGS, u32::try_from(flags));
         cover.set_numbers(ID, unused_number(table, ID));
         cover.set_numbers(PARENT, [parent.number(ID)?]);
         cover.set_bytes(POINT, [point.as_os_str().as_encoded_bytes()]);
         table.insert(point.clone(), cover);
+
         added.push(AddedRestriction::MaskedOrReadOnly(point.clone()));
     }
+
     Ok(added)
 }
 
@@ -147,6 +155,7 @@ fn check_mount(
         && ZERO_FIELDS.iter().all(|field| entry.number(*field) == Ok(0))
         && !FORBIDDEN_KINDS.contains(&entry.number(KIND)?);
     require!(is_plain, "the mount at {point:?} has options that are not allowed in containers");
+
     let (is_ours, content, restrictions) =
         match (source(spec, point), security.kernel_mounts.get(point)) {
             (Some(source), _) if point == "/" => {
@@ -174,6 +183,7 @@ fn check_mount(
         restrictions & RESTRICTIONS & !flags == 0,
         "the mount at {point:?} lacks a required flag (ro, nosuid, nodev or noexec)"
     );
+
     Ok(content)
 }
 

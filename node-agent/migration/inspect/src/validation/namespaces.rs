@@ -60,6 +60,7 @@ pub(super) fn validate(
     let own = own.first()?;
     check_inventory(&inventory)?;
     check_own_namespaces(&own, &inventory.message(INVENTORY_IDS)?, shares)?;
+
     // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns`
     // image for it.
     let shares_pids = shares == Some(SharedNamespaces::Processes);
@@ -69,9 +70,11 @@ pub(super) fn validate(
         "the PID namespace in the CRIU images does not match the container's \
          shareProcessNamespace setting"
     );
+
     for process in others.iter() {
         check_same(images, process, &own)?;
     }
+
     check_id_maps(images, own.number(USER)?, ids)?;
     Ok(own.number(MOUNT)?)
 }
@@ -83,9 +86,11 @@ fn check_inventory(inventory: &RawMessage<'_>) -> Result<(), ImageValidationErro
             "the checkpoint was dumped with CRIU options that Dray does not use"
         );
     }
+
     let has_plugins =
         inventory.has(INVENTORY_PLUGINS) && !inventory.bytes(INVENTORY_PLUGINS)?.is_empty();
     require!(!has_plugins, "the checkpoint requires a CRIU plugin, which is unsupported");
+
     Ok(())
 }
 
@@ -107,6 +112,7 @@ fn check_own_namespaces(
             require!(is_new, "the container has no {name} namespace of its own");
         }
     }
+
     Ok(())
 }
 
@@ -119,12 +125,14 @@ fn check_same(
     if threads.is_empty() && !images.has(&name) {
         return Ok(());
     }
+
     let image = images.read(&name)?;
     let ids = image.first()?;
     for (field, name) in NAMESPACES {
         let is_same = ids.has(field) && ids.number(field)? == own.number(field)?;
         require!(is_same, "process {pid} is not in the container's {name} namespace");
     }
+
     Ok(())
 }
 

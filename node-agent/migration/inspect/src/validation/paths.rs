@@ -80,11 +80,13 @@ impl MountTree {
             .iter()
             .rev()
             .find_map(|mount| Some((mount, strip_mount_point(bytes, &mount.point)?)));
+
         let Some((mount, rest)) = found.filter(|_| is_normalized(bytes)) else {
             return Err(ImageValidationError::Forbidden(format!(
                 "{path:?} is not a normalized absolute path in the container"
             )));
         };
+
         let has_link = match &mount.content {
             MountContent::Files(root) => {
                 has_symlink(root, rest, final_symlink).map_err(failed(path))?
@@ -92,6 +94,7 @@ impl MountTree {
             MountContent::Kernel => has_magic_link(rest),
         };
         require!(!has_link, "the container uses {path:?}, which now resolves through a symlink");
+
         // The kernel checks access to these files only at open, and CRIU opens them with all
         // capabilities. The process they expose may have become root since the original open.
         let shows_memory = matches!(mount.content, MountContent::Kernel)
@@ -100,6 +103,7 @@ impl MountTree {
             !shows_memory,
             "the container has {path:?} open, which a restore would reopen with root privileges"
         );
+
         Ok(mount)
     }
 
@@ -117,6 +121,7 @@ impl MountTree {
                 b".." => _ = dir.pop(),
                 _ => dir.push(name),
             }
+
             if let Some((owner, Some(target))) = self.owner_and_target(&dir)? {
                 require!(
                     symlink_owners.len() < SYMLINKS_MAX,
@@ -127,6 +132,7 @@ impl MountTree {
                 left.extend(names(&target));
             }
         }
+
         let owner = self.owner_and_target(&dir)?.map(|found| found.0);
         let is_theirs =
             symlink_owners.into_iter().all(|linker| linker == root || Some(linker) == owner);
@@ -135,6 +141,7 @@ impl MountTree {
             "a non-root user's symlink redirects socket {path:?} to {dir:?}, which that user does \
              not own"
         );
+
         Ok(())
     }
 
@@ -209,10 +216,12 @@ mod tests {
         tree.mount(MountEntry { id: 1, point: "/".into(), content }, 0).unwrap();
         tree.mount(MountEntry { id: 2, point: "/proc".into(), content: MountContent::Kernel }, 1)
             .unwrap();
+
         let passes = |path: &str| tree.check(path.as_ref(), FinalSymlink::Followed).is_ok();
         for good in ["/", "/gone/x", "/proc", "/proc/1/fd", "/proc/1/task/1/stat", "/root"] {
             assert!(passes(good), "{good}");
         }
+
         let links = [
             "/process",
             "/process/x",
@@ -220,12 +229,14 @@ mod tests {
             "/proc/1/task/1/root/etc",
             "/proc/1/ns/pid",
         ];
+
         for bad in ["", "x/etc", "//etc", "/a/../..", "/./proc/1/cwd", "/a.criu-sk-ghost/b"]
             .iter()
             .chain(&links)
         {
             assert!(!passes(bad), "{bad}");
         }
+
         assert!(tree.check("/process".as_ref(), FinalSymlink::NotFollowed).is_ok());
     }
 }

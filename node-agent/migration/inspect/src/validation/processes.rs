@@ -78,6 +78,7 @@ pub(super) fn validate(
         let pid = entry.number(TREE_PID)?;
         let numbers = entry.numbers(TREE_THREADS)?;
         let mut threads = Vec::from_iter(validate_thread(images, security, pid, pid)?);
+
         // A zombie's thread list contains no meaningful TID.
         let numbers = if threads.is_empty() { vec![pid] } else { numbers };
         let is_in_tree = (entry.number(TREE_PARENT)? == 0) == processes.is_empty()
@@ -87,11 +88,14 @@ pub(super) fn validate(
             is_in_tree,
             "process {pid} has an invalid parent or thread list in the process tree"
         );
+
         for number in &numbers[1..] {
             threads.extend(validate_thread(images, security, pid, *number)?);
         }
+
         processes.push(DumpedProcess { pid, threads });
     }
+
     Ok(processes)
 }
 
@@ -111,6 +115,7 @@ fn validate_thread(
         }
         check_task(&task, security, pid)?;
     }
+
     check_registers(&core, pid)?;
     let instruction_pointer = core
         .message(CORE_REGISTERS)?
@@ -118,6 +123,7 @@ fn validate_thread(
         .long(GENERAL_INSTRUCTION_POINTER)?;
     let thread = core.message(CORE_THREAD)?;
     let seccomp_mode = thread.number(THREAD_SECCOMP_MODE)?;
+
     let first_filter = thread.number(THREAD_SECCOMP_FILTER)?;
     // CRIU registers the area while the thread has all capabilities and no filter.
     let rseq = thread
@@ -128,6 +134,7 @@ fn validate_thread(
         "process {pid} uses rseq, which needs `securityContext.allowRseq`"
     );
     check_credentials(&thread.message(THREAD_CREDENTIALS)?, security, pid)?;
+
     Ok(Some(DumpedThread { seccomp_mode, first_filter, instruction_pointer }))
 }
 
@@ -148,6 +155,7 @@ fn check_registers(core: &RawMessage<'_>, pid: u32) -> Result<(), ImageValidatio
              so that such nodes aren't chosen"
         );
     }
+
     Ok(())
 }
 
@@ -158,6 +166,7 @@ fn check_task(
 ) -> Result<(), ImageValidationError> {
     let is_old = TASK_OLD_SECCOMP.iter().any(|field| task.has(*field));
     require!(!is_old, "process {pid} has a seccomp filter in an unsupported legacy format");
+
     // CRIU raises its own `RLIMIT_NOFILE`, and its children inherit that limit.
     let limits = task.message(TASK_LIMITS)?;
     let limit = limits.messages(LIMITS_EACH).nth(libc::RLIMIT_NOFILE as usize);
@@ -167,6 +176,7 @@ fn check_task(
         most <= granted,
         "open file limit {most} of process {pid} exceeds the container's limit of {granted}"
     );
+
     Ok(())
 }
 
@@ -185,6 +195,7 @@ fn check_credentials(
             );
         }
     }
+
     for set in CREDENTIALS_CAPABILITIES {
         // Like CRIU, ignore all but the first two words.
         let bits = credentials
@@ -193,16 +204,19 @@ fn check_credentials(
             .rev()
             .fold(0, |high, low| high << 32 | u64::from(*low));
         let more = bits & !security.capabilities;
+
         require!(
             more == 0,
             "process {pid} has capability {}, which is not allowed for the container",
             more.trailing_zeros()
         );
     }
+
     let has_flag = credentials.number(CREDENTIALS_NO_NEW_PRIVILEGES)? == 1;
     require!(
         has_flag || !security.no_new_privileges,
         "process {pid} lacks the required no_new_privs flag"
     );
+
     Ok(())
 }

@@ -32,6 +32,7 @@ pub(super) fn ensure_filters(
     if required.is_empty() {
         return Ok(());
     }
+
     let image = images.read("seccomp")?;
     let list = image.first()?;
     let filters = list.messages(FILTERS).collect::<Result<Vec<_>, _>>()?;
@@ -39,9 +40,11 @@ pub(super) fn ensure_filters(
     for process in processes.iter() {
         chains.ensure_process(process)?;
     }
+
     if chains.filters.len() == chains.is_unused.len() {
         return Ok(());
     }
+
     let mut list = RawMessage::default();
     list.set_bytes(FILTERS, chains.filters.iter().map(RawMessage::encode));
     images.rewrite(&image, &[list], [AddedRestriction::SeccompFilter])
@@ -72,6 +75,7 @@ impl FilterChains<'_> {
             && others.iter().all(|thread| thread.seccomp_mode == libc::SECCOMP_MODE_DISABLED);
         let (installing, flags) =
             if is_for_all { (&threads[..1], FLAG_TSYNC) } else { (&threads[..], 0) };
+
         for thread in installing {
             require!(
                 thread.seccomp_mode == libc::SECCOMP_MODE_FILTER,
@@ -79,6 +83,7 @@ impl FilterChains<'_> {
             );
             self.add_missing(thread.first_filter as usize, flags)?;
         }
+
         Ok(())
     }
 
@@ -92,15 +97,18 @@ impl FilterChains<'_> {
                 self.is_unused.get_mut(at).is_some_and(std::mem::take),
                 "a seccomp filter chain refers to a missing or already used filter"
             );
+
             let filter = &self.filters[at];
             require!(
                 filter.number(FILTER_FLAGS)? & !FLAG_LOG == flags,
                 "a seccomp filter has invalid flags"
             );
+
             let program = filter.bytes(FILTER_PROGRAM)?;
             missing.retain(|ours| *ours != program);
             next = filter.has(FILTER_NEXT).then_some(filter.number(FILTER_NEXT)? as usize);
         }
+
         for program in missing {
             // The new filter takes the oldest filter's index, so the thread's own image needs no
             // change.
@@ -114,6 +122,7 @@ impl FilterChains<'_> {
             let oldest = std::mem::replace(&mut self.filters[first], filter);
             self.filters.push(oldest);
         }
+
         Ok(())
     }
 }
@@ -132,11 +141,13 @@ mod tests {
             filter.set_numbers(FILTER_FLAGS, *flags);
             filter
         };
+
         let thread = |(flags, first_filter): (&Option<u32>, u32)| DumpedThread {
             seccomp_mode: flags.map_or(0, |_| 2),
             first_filter,
             instruction_pointer: 0,
         };
+
         let filters = threads.iter().map(filter).collect();
         let is_unused = vec![true; threads.len()];
         let process =

@@ -102,15 +102,18 @@ fn read(
             within = within.saturating_add(to.min(end).saturating_sub(from.max(start)));
         }
     }
+
     if within != bytes || bytes > VDSO_BYTES_MAX {
         return Ok(None);
     }
+
     let mut memory = vec![0; usize::try_from(bytes).map_err(|_| MalformedMessage::Corrupt)?];
     images.read_at(
         &format!("pages-{}", pagemap.first()?.number(PAGES_NUMBER)?),
         before,
         &mut memory,
     )?;
+
     Ok(Some(memory))
 }
 
@@ -122,6 +125,7 @@ fn read(
 fn symbols_in_bounds(vdso: &[u8]) -> Option<bool> {
     const STRINGS: usize = 5;
     const SYMBOLS: usize = 6;
+
     let header = vdso.get(..64).filter(|header| header.starts_with(b"\x7fELF\x02"))?;
     let segments =
         vdso.get(number(&header[32..40])..)?.chunks_exact(56).take(number(&header[56..58]));
@@ -134,6 +138,7 @@ fn symbols_in_bounds(vdso: &[u8]) -> Option<bool> {
         vdso.get(number(&only(tags.clone().filter(|tag| number(&tag[..8]) == kind))?[8..])..)
     };
     let strings = table(STRINGS)?;
+
     let is_used = |symbol: &&[u8]| {
         let name = strings.get(number(&symbol[..4])..).unwrap_or_default();
         let is_function_or_global = symbol[4] & 0xf == 2 || symbol[4] >> 4 == 1;

@@ -36,6 +36,7 @@ pub(super) fn find_violation(
     if let Some(shared) = own.iter().find(|namespace| ours.contains(namespace)) {
         return Ok(Some(format!("the container is in the host namespace {shared}")));
     }
+
     if [&container.users, &container.groups]
         .iter()
         .any(|map| map.0.iter().any(|range| !security_context.ids.contains(range)))
@@ -44,6 +45,7 @@ pub(super) fn find_violation(
             "the container maps user or group IDs that are not allocated to it".to_owned(),
         ));
     }
+
     let of_process = |process: &Process, _: &mut Snapshot| {
         let found = process_violation(&ProcDir::of(process.pid)?, &own, security_context)?;
         Ok(found.map(|excess| format!("process {} {excess}", process.id)))
@@ -51,6 +53,7 @@ pub(super) fn find_violation(
     let of_processes =
         inspect_each(container, &container.processes, &mut Snapshot::default(), of_process)?;
     let mountinfo = crate::proc::mountinfo(container.init)?;
+
     Ok(of_processes
         .into_iter()
         .flatten()
@@ -70,6 +73,7 @@ fn process_violation(
     if namespaces(dir)? != containers {
         return Ok(Some("is outside the container's namespaces"));
     }
+
     let threads = dir.subdir("task")?.numeric_entries()?.into_iter();
     let found = threads.map(|tid| {
         Ok(thread_violation(&Fields::of(&ProcDir::of(tid)?.read("status")?), security_context))
@@ -87,6 +91,7 @@ fn thread_violation(
     let mut ids = ["Uid", "Gid", "Groups"]
         .into_iter()
         .flat_map(|name| status.get(name).split_ascii_whitespace());
+
     if !ids.all(|id| id.parse().is_ok_and(is_granted)) {
         Some("has a user or group ID outside the container's range")
     } else if !CAPABILITY_SETS
@@ -113,12 +118,14 @@ fn mount_violation(
         mounts(mountinfo).map(|mount| (mount.point, mount.options)).collect();
     let options = |path: &Path| mounted.get(path);
     let root = Path::new("/");
+
     let is_known = |path: &Path| {
         path == root
             || given.iter().any(|mount| mount.path == path)
             || security_context.kernel_mounts.keys().any(|kernels| path.starts_with(kernels))
     };
     let unknown = mounted.keys().find(|point| !is_known(point));
+
     let mut read_only = security_context
         .read_only_paths
         .iter()
@@ -126,6 +133,7 @@ fn mount_violation(
         .chain(security_context.read_only_root.then_some(root));
     let writable =
         read_only.find(|path| !options(path).is_some_and(|options| options.starts_with("ro")));
+
     let visible = security_context.masked_paths.iter().find(|path| options(path).is_none());
     (unknown.map(|point| format!("the container has an unexpected mount at {point:?}")))
         .or_else(|| writable.map(|path| format!("read-only path {} is writable", path.display())))
@@ -159,6 +167,7 @@ mod tests {
             thread_violation(&Fields::of(&format!("{first}\n{within}")), &security_context())
         };
         assert_eq!(check("Seccomp_filters:3"), None);
+
         for beyond in [
             "Uid:\t1000\t0",
             "Groups:1010",
@@ -188,6 +197,7 @@ mod tests {
             check("/proc/sys ro, /proc/sys rw, /proc/keys rw"),
             "read-only path /proc/sys is writable"
         );
+
         assert_eq!(check("/proc/sys ro"), "masked path /proc/keys is visible");
     }
 }

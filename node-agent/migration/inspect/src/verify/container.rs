@@ -109,6 +109,7 @@ impl Container {
         else {
             return Ok(self.init);
         };
+
         let found = self.processes.binary_search_by_key(&id, |process| process.id);
         found
             .map(|at| self.processes[at].pid)
@@ -169,13 +170,16 @@ pub(super) fn inspect_each<T: Sync, R: Send>(
             );
             return Err(io::Error::other(problem));
         }
+
         let mut part = Snapshot::default();
         inspect(item, &mut part).map(|result| (result, part))
     };
+
     let merge = |(result, part)| {
         into.merge(part);
         result
     };
+
     Ok(map_in_parallel(items, inspect_one)
         .into_iter()
         .collect::<io::Result<Vec<_>>>()?

@@ -73,6 +73,7 @@ impl ContentChecksums {
         if !has_contents(images) {
             return Ok(());
         }
+
         let read =
             || Ok(serde_json::from_str(&bounded::read_to_string(images.join(CONTENTS_FILE))?)?);
         let Self { sums, skipped } = read().map_err(VerifyError::Snapshot)?;
@@ -106,6 +107,7 @@ impl ChecksumPass<'_> {
         let name = format!("the memory of process {}", process.id);
         let pid = process.pid;
         self.contents.sums.add_item(&name, String::new())?;
+
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
         let mut pages = Ranges::new();
         for mapping in parse(&bounded::read_to_string(format!("/proc/{pid}/smaps"))?) {
@@ -125,10 +127,12 @@ impl ChecksumPass<'_> {
                 }
             }
         }
+
         let skipped = self.contents.skipped.iter().filter(|(id, ..)| *id == process.id);
         for &(_, start, end) in skipped {
             pages.remove(Span { start, end });
         }
+
         let mut add =
             |batch: PageBatch<'_>| self.contents.sums.add(&name, batch.address, batch.bytes);
         // Unreadable pages, such as those beyond the end of a file, count as zeros.
@@ -149,6 +153,7 @@ impl ChecksumPass<'_> {
         let Some(file) = self.open_unlinked(&mapping.file_path(pid), offset, span.bytes())? else {
             return Ok(());
         };
+
         self.contents.sums.add_file(
             name,
             &file,
@@ -166,11 +171,14 @@ impl ChecksumPass<'_> {
             else {
                 continue;
             };
+
             let name =
                 format!("the deleted file or memfd at descriptor {fd} of process {}", process.id);
             self.contents.sums.add_item(&name, String::new())?;
+
             self.contents.sums.add_file(&name, &file, 0..u64::MAX, 0)?;
         }
+
         Ok(())
     }
 
@@ -212,6 +220,7 @@ fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Res
     if !fs::metadata(&path)?.is_file() {
         return Ok(());
     }
+
     for_each_extent(&File::open(path)?, offset..offset.saturating_add(span.bytes()), |data| {
         let start = data.start - offset;
         let end = data.end.next_multiple_of(PAGE_BYTES) - offset;
@@ -222,6 +231,7 @@ fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Res
 
 fn parse(smaps: &str) -> Vec<Mapping<'_>> {
     const SIZES: [&str; 4] = ["Rss", "Swap", "Private_Hugetlb", "Shared_Hugetlb"];
+
     let mut all: Vec<Mapping<'_>> = Vec::new();
     for line in smaps.lines() {
         if let Some(line) = MapsLine::parse(line) {
@@ -231,6 +241,7 @@ fn parse(smaps: &str) -> Vec<Mapping<'_>> {
             last.flags = if key == "VmFlags" { value } else { last.flags };
         }
     }
+
     all
 }
 

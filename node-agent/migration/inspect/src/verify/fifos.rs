@@ -26,6 +26,7 @@ pub(super) fn reopen(had: &Snapshot, container: &Container) {
     };
     let shared = had.facts(Row::Descriptors).filter(|fact| fact.name == FIRST_DESCRIPTOR);
     let shared: BTreeSet<&str> = shared.map(|fact| fact.value).collect();
+
     for fact in had.facts(Row::Queues).filter(|fact| (fact.name, fact.value) == INPUT_IS_OPEN) {
         if let FactSubject::Descriptor(process, fd) = fact.subject
             && is_named(fact.subject)
@@ -44,12 +45,14 @@ fn replace(container: &Container, subject: FactSubject, fd: i32) -> io::Result<(
     if !has_ended || flags.contains(OFlags::ASYNC) {
         return Ok(());
     }
+
     let number = u64::from(fd.cast_unsigned());
     let reopen_fifo = |session: &mut InjectionSession, page: u64| -> Result<(), InjectError> {
         session.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
         let new = session
             .syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
         let opened = session.duplicate_fd(i32::try_from(new).unwrap_or(-1))?;
+
         // Check that it is the same FIFO: the process is still root and may have a fake `/proc`.
         let is_same =
             fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
@@ -63,6 +66,7 @@ fn replace(container: &Container, subject: FactSubject, fd: i32) -> io::Result<(
                 [new, number, closes * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0],
             )?;
         }
+
         session.syscall(libc::SYS_close, [new, 0, 0, 0, 0, 0]).map(drop)
     };
     inject_syscalls(container.pid_of(subject)?, |session| session.with_scratch_page(reopen_fifo))

@@ -59,6 +59,7 @@ pub(super) fn expected_fds(had: &Snapshot, container: &Container) -> ProcessFds 
             by_id.entry(id).or_default().push(fd);
         }
     }
+
     container
         .processes
         .iter()
@@ -89,6 +90,7 @@ impl Inspection {
             "the number of processes",
             processes.len(),
         );
+
         inspect_each(container, processes, &mut self.snapshot, |&process, into| {
             let dir = ProcDir::of(process.pid)?;
             threads::record(container, process, &dir, into)?;
@@ -137,6 +139,7 @@ impl Inspection {
                 },
             )?;
             snapshot.merge(namespaces.join().unwrap_or_else(|panic| resume_unwind(panic))?);
+
             Ok(snapshot)
         })
     }

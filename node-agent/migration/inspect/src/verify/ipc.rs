@@ -32,6 +32,7 @@ pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
             else {
                 continue;
             };
+
             let mode = u32::from_str_radix(mode, 8).map_err(io::Error::other)?;
             let object = format!("key {key}, mode {:o}, size {size}", mode & 0o777);
             into.record_namespace(format_args!("System V {table} {id}"), object);
@@ -40,6 +41,7 @@ pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
             }
         }
     }
+
     Ok(())
 }
 

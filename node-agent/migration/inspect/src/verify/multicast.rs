@@ -54,6 +54,7 @@ fn parse(igmp: &str, igmp6: &str) -> Vec<MulticastGroup> {
         let address = Ipv4Addr::from(u32::from_str_radix(fields.next()?, 16).ok()?.to_ne_bytes());
         Some(MulticastGroup { address: address.into(), interface: interface.to_owned() })
     });
+
     let six = igmp6.lines().filter_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let interface = fields.next()?.to_owned();
@@ -96,11 +97,13 @@ pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     };
     let (mode, sources) = fact.value.split_once(' ').unwrap_or((fact.value, ""));
     let sources: Vec<IpAddr> = Fact { value: sources, ..*fact }.list()?;
+
     let mut request = group.request(fd)?;
     socket::set(fd, (group.level(), libc::MCAST_JOIN_GROUP), &request)?;
     let count = u32::try_from(sources.len()).map_err(|_| fact.malformed())?;
     request.extend([u32::from(mode == MODES[1]), count].into_iter().flat_map(u32::to_ne_bytes));
     request.extend(sources.into_iter().flat_map(encode));
+
     socket::set(fd, (group.level(), libc::MCAST_MSFILTER), &request)
 }
 
@@ -110,6 +113,7 @@ impl MulticastGroup {
         filter.extend([0, SOURCES_MAX].into_iter().flat_map(u32::to_ne_bytes));
         filter.resize(filter.len() + SOURCES_MAX as usize * ADDRESS_BYTES, 0);
         socket::get(fd, (self.level(), libc::MCAST_MSFILTER), &mut filter)?;
+
         let (head, sources) = filter[REQUEST_BYTES..].split_at(8);
         let [mode, count] = [0, 1].map(|at| u32::from_ne_bytes(head.as_chunks().0[at]) as usize);
         let sources =
@@ -137,6 +141,7 @@ impl MulticastGroup {
 /// Encodes an address as `struct sockaddr_storage`.
 fn encode(address: IpAddr) -> Vec<u8> {
     use rustix::net::AddressFamily;
+
     let mut stored = match address {
         IpAddr::V4(ip) => {
             [&AddressFamily::INET.as_raw().to_ne_bytes()[..], &[0; 2], &ip.octets()].concat()
@@ -146,5 +151,6 @@ fn encode(address: IpAddr) -> Vec<u8> {
         }
     };
     stored.resize(ADDRESS_BYTES, 0);
+
     stored
 }

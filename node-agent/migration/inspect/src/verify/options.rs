@@ -208,6 +208,7 @@ impl<'a> Socket<'a> {
                 value: algorithm.into(),
             });
         }
+
         options
     }
 
@@ -244,6 +245,7 @@ pub(super) fn record(socket: &Socket<'_>, subject: FactSubject, side: Side, into
     for group in GROUPS.iter().filter(|group| (group.applies)(socket)) {
         record_group(socket.fd, group, subject, into);
     }
+
     // A socket that uses the source node's default algorithm didn't choose one, and gets the
     // target's default.
     if let Ok(algorithm) = tcp_congestion(socket.fd)
@@ -276,6 +278,7 @@ pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     if fact.name == CONGESTION {
         return Ok(set_tcp_congestion(fd, fact.value)?);
     }
+
     let mut all = all_groups();
     let found = all.find_map(|group| {
         Some((group.level, *group.options.iter().find(|spec| spec.0 == fact.name)?))
@@ -285,6 +288,7 @@ pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     if PRIVILEGED.contains(&fact.name) || read(fd, level, spec)? == wanted {
         return Ok(());
     }
+
     socket::set(
         fd,
         (level, spec.1),
@@ -309,6 +313,7 @@ fn read(fd: BorrowedFd<'_>, level: i32, (_, number, usual): OptionSpec) -> io::R
         (SOL_SOCKET, libc::SO_LINGER) if value[0] == 0 => value[1] = 0,
         _ => {}
     }
+
     Ok(value)
 }
 
@@ -331,12 +336,14 @@ mod tests {
                     Side::Source,
                     &mut noted,
                 );
+
                 let always =
                     ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
                 assert!(
                     noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.name)),
                     "{noted:?}"
                 );
+
                 assert!(noted.facts(Row::SocketOptions).next().is_some());
             }
         }

@@ -64,6 +64,7 @@ pub(super) fn restore_listener_credentials(
         if [user, group] == [0, 0] {
             continue;
         }
+
         let backlog = had.value(Row::Sockets, fact.subject, BACKLOG).unwrap_or_default();
         let [backlog] = Fact { value: backlog, ..fact }.numbers()?;
         let calls = [
@@ -73,6 +74,7 @@ pub(super) fn restore_listener_credentials(
             (libc::SYS_setresuid, [!0, 0, !0]),
             (libc::SYS_setresgid, [!0, 0, !0]),
         ];
+
         let relisten = |session: &mut InjectionSession| {
             calls.into_iter().try_for_each(|(call, [a, b, c])| {
                 session.syscall(call, [a, b, c, 0, 0, 0]).map(drop)
@@ -80,6 +82,7 @@ pub(super) fn restore_listener_credentials(
         };
         inject_syscalls(container.pid_of(fact.subject)?, relisten).map_err(io::Error::other)?;
     }
+
     Ok(())
 }
 
@@ -145,6 +148,7 @@ fn program(overrides: i32) -> Vec<u64> {
     const SOCKET_STORAGE_GET: i32 = 107;
     const SO_PEERGROUPS: i32 = 59;
     const SO_PEERPIDFD: i32 = 77;
+
     // Setting `optlen` to zero keeps the kernel's result.
     let pass = [
         insn(SET, 0, 0, 0, 0),
@@ -152,6 +156,7 @@ fn program(overrides: i32) -> Vec<u64> {
         insn(SET, 0, 0, 0, 1),
         insn(EXIT, 0, 0, 0, 0),
     ];
+
     let refuse = [insn(SET, 0, 0, 0, 0), insn(EXIT, 0, 0, 0, 0)];
     let copy = |at| [insn(LOAD_INT, 1, 0, at, 0), insn(STORE_INT, 2, 1, at, 0)];
     [

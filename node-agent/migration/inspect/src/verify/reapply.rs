@@ -66,6 +66,7 @@ pub(super) fn clamp_limits(mut had: Snapshot) -> Snapshot {
             );
         }
     }
+
     had
 }
 
@@ -74,6 +75,7 @@ pub(super) fn clamp_limits(mut had: Snapshot) -> Snapshot {
 pub(super) fn restore_personalities(had: &Snapshot, container: &Container) -> io::Result<()> {
     /// `PER_LINUX32` and `UNAME26`, the only personality bits that the seccomp filter allows.
     const ALLOWED: u64 = 0x2_0008;
+
     for fact in had.facts(Row::Scheduling).filter(|fact| fact.name == "personality") {
         let wanted = u64::from_str_radix(fact.value, 16).map_err(|_| fact.malformed())? & ALLOWED;
         if wanted != 0 {
@@ -83,6 +85,7 @@ pub(super) fn restore_personalities(had: &Snapshot, container: &Container) -> io
             set.map_err(io::Error::other)?;
         }
     }
+
     Ok(())
 }
 
@@ -96,6 +99,7 @@ pub(super) fn reapply_all(
         let mut own = capabilities(None)?;
         own.effective &= REQUIRED_CAPABILITIES;
         set_capabilities(None, own)?;
+
         let mut resolver = SubjectResolver { container, open: None, threads: BTreeMap::new() };
         let mut failures = ReapplyErrors::new();
         let mut each = |row, reapply: &mut dyn FnMut(&Fact<'_>) -> io::Result<()>| {
@@ -107,6 +111,7 @@ pub(super) fn reapply_all(
         };
         each(Row::Limits, &mut |fact| limit(container.pid_of(fact.subject)?, fact));
         each(Row::Tuning, &mut |fact| tune(resolver.thread(fact.subject)?, fact));
+
         each(Row::Timers, &mut |fact| {
             if timers::can_reapply(fact) {
                 timers::reapply(resolver.descriptor(fact.subject)?, fact)
@@ -114,6 +119,7 @@ pub(super) fn reapply_all(
                 Ok(())
             }
         });
+
         each(Row::Queues, &mut |fact| {
             if fact.name == ERROR.1 { reset(resolver.descriptor(fact.subject)?) } else { Ok(()) }
         });
@@ -129,6 +135,7 @@ pub(super) fn reapply_all(
         each(Row::Multicast, &mut |fact| {
             multicast::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
         });
+
         // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so
         // drain all before overflowing any.
         each(Row::UnreadEvents, &mut |fact| {
@@ -137,6 +144,7 @@ pub(super) fn reapply_all(
         each(Row::UnreadEvents, &mut |fact| {
             overflow(&container.fetch(fact.subject)?.into(), scratch)
         });
+
         Ok(failures)
     })?
 }
@@ -167,6 +175,7 @@ impl SubjectResolver<'_> {
                     .insert(Fields::of(&ProcDir::of(tid)?.read("status")?).innermost("NSpid"), tid);
             }
         }
+
         self.threads
             .get(&thread)
             .copied()
@@ -227,6 +236,7 @@ fn restore_dev_symlink(init: i32, fact: &Fact<'_>) -> io::Result<()> {
         Err(rustix::io::Errno::NOENT) => {}
         _replaced => unlinkat(&dev, name, AtFlags::empty())?,
     }
+
     symlinkat(target, &dev, name)?;
     let owner = fstat(&dev)?;
     let user = Uid::from_raw(owner.st_uid);
@@ -245,6 +255,7 @@ fn reset(socket: &OwnedFd) -> io::Result<()> {
     if nobody.is_ipv4() {
         nobody.set_ip(Ipv4Addr::LOCALHOST.into());
     }
+
     let flags = fcntl_getfl(socket)?;
     fcntl_setfl(socket, flags | OFlags::NONBLOCK)?;
     let _in_progress = connect_unspec(socket).and_then(|()| connect(socket, &nobody));
@@ -260,6 +271,7 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     if ioctl_fionread(queue)? > 0 {
         return Ok(());
     }
+
     let capacity = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events")?;
     let capacity: u64 = capacity.trim().parse().map_err(io::Error::other)?;
     let path = scratch.join("overflow");
@@ -267,11 +279,13 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     let watch =
         inotify::add_watch(queue, &path, inotify::WatchFlags::ACCESS | inotify::WatchFlags::MODIFY);
     fs::remove_file(&path)?;
+
     let watch = watch?;
     // The kernel coalesces identical consecutive events, so alternate between writes and reads.
     let filled = (0..=capacity / 2)
         .try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
     inotify::remove_watch(queue, watch)?;
     filled?;
+
     read_all_but(EVENT_BYTES, queue)
 }

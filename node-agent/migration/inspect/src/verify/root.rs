@@ -19,12 +19,14 @@ pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
     let Some(root) = had.value(Row::Directories, init, ROOT).filter(|root| *root != "/") else {
         return Ok(());
     };
+
     // The path is untrusted. A symlink in it could lead through `/proc` to one of CRIU's
     // directories.
     directory(container.init, root)?;
     if is_chrooted(container.init) || !root.starts_with('/') || root.len() as u64 >= PAGE_BYTES {
         return Err(io::ErrorKind::InvalidFilename.into());
     }
+
     let chroot = |session: &mut InjectionSession, page: u64| {
         session.write(page, format!("{root}\0").as_bytes())?;
         session.syscall(libc::SYS_chroot, [page, 0, 0, 0, 0, 0]).map(drop)

@@ -120,11 +120,13 @@ impl Snapshot {
             .0
             .iter()
             .map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
+
         both.filter(|(_, had, has)| had != has).flat_map(|((row, subject), had, has)| {
             let had: BTreeSet<_> = pairs(had).collect();
             let has: BTreeSet<_> = pairs(has).collect();
             let instead: BTreeMap<&str, &str> = has.difference(&had).copied().collect();
             let lost = had.difference(&has);
+
             lost.map(|&(name, was)| Difference {
                 row,
                 subject,
@@ -145,6 +147,7 @@ impl Snapshot {
         let process = |id| {
             format!("process {id} ({})", lookup(Row::Names, FactSubject::Thread(id, id), NAME))
         };
+
         let who = match subject {
             FactSubject::Container => "the container".to_owned(),
             FactSubject::Thread(id, thread) if thread != id => {
@@ -159,6 +162,7 @@ impl Snapshot {
                 )
             }
         };
+
         format!(
             "{row} of {who}: {} was {} and would be {}",
             sanitize(name),
@@ -182,11 +186,13 @@ impl Difference<'_> {
     /// rounding a socket timeout up to its tick length.
     pub(super) fn is_rounding(&self) -> bool {
         const TICK_US_MAX: i64 = 10_000;
+
         let micros = |value| {
             let [seconds, _, micros, _] =
                 Fact { subject: self.subject, name: self.name, value }.numbers::<i32, 4>().ok()?;
             Some(i64::from(seconds) * 1_000_000 + i64::from(micros))
         };
+
         matches!(self.name, "SO_RCVTIMEO" | "SO_SNDTIMEO")
             && micros(self.was)
                 .zip(self.is.and_then(micros))

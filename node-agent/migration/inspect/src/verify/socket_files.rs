@@ -84,6 +84,7 @@ pub(super) fn undelete(images: &Path, inodes: &BTreeSet<u64>) -> io::Result<()> 
     if inodes.is_empty() {
         return Ok(());
     }
+
     let image = fs::read(images.join(IMAGE))?;
     let (magic, body) = image.split_at_checked(MAGIC_BYTES).ok_or(io::ErrorKind::InvalidData)?;
     let files: Result<Vec<_>, _> =
@@ -119,15 +120,18 @@ pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result
         if bound == fact.value {
             continue;
         }
+
         let both = format!("{bound}\0{}\0", fact.value);
         // A backslash means that the path was escaped and can't be used verbatim.
         if both.contains('\\') || both.len() as u64 > PAGE_BYTES {
             return Err(fact.malformed());
         }
+
         let rename = |session: &mut InjectionSession, page: u64| {
             session.write(page, both.as_bytes())?;
             session.syscall(libc::SYS_rename, [page, page + bound.len() as u64 + 1, 0, 0, 0, 0])
         };
+
         inject_syscalls(container.init, |session| session.with_scratch_page(rename)).map_err(
             |error| {
                 io::Error::other(format!(
@@ -138,6 +142,7 @@ pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result
             },
         )?;
     }
+
     Ok(())
 }
 

@@ -114,6 +114,7 @@ mod tests {
             };
             text += &format!("| {name} | {what} | {restored_by} |\n");
         }
+
         text
     }
 
@@ -127,6 +128,7 @@ mod tests {
         if std::env::var_os("UPDATE_DOCS").is_some() {
             return std::fs::write(path, wanted).unwrap();
         }
+
         assert!(
             page == wanted,
             "docs/compatibility.md is out of date: run this test with UPDATE_DOCS=1"

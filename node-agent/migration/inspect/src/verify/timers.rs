@@ -33,6 +33,7 @@ pub(super) fn record(
     if interval == NEVER && !is_absolute {
         return Ok(());
     }
+
     let wait =
         if side == Side::Source || interval != NEVER { TICK_DELAY_MAX } else { Duration::ZERO };
     if left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty() {
@@ -40,6 +41,7 @@ pub(super) fn record(
     } else if interval != NEVER {
         into.record(Row::Timers, subject, STATE, REPEATING);
     }
+
     Ok(())
 }
 
@@ -56,11 +58,13 @@ pub(super) fn reapply(fd: &OwnedFd, fact: &Fact<'_>) -> io::Result<()> {
     if left != NEVER {
         return Ok(());
     }
+
     // Setting a timer clears its expiration count, so save the count first.
     let mut ticks = 1_u64.to_ne_bytes();
     if !events(fd.as_fd(), PollFlags::IN, Duration::ZERO)?.is_empty() {
         rustix::io::read(fd, &mut ticks)?;
     }
+
     timer::set(fd.as_fd(), 0, [interval, interval])?;
     timer::set_ticks(fd.as_fd(), u64::from_ne_bytes(ticks))
 }

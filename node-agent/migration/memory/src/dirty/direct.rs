@@ -150,10 +150,12 @@ mod tests {
         let mut recent = RecentlyDirty::default();
         let started = Instant::now();
         assert_eq!(recent.pages_to_recheck(started), Ranges::new());
+
         let mut found =
             |at, number| recent.record(started + Duration::from_millis(at), page(number));
         found(0, 1);
         found(1500, 2);
+
         let mut again = |ms| recent.pages_to_recheck(started + Duration::from_millis(ms));
         assert_eq!(again(1900), page(1).union(&page(2)));
         assert_eq!(
@@ -161,6 +163,7 @@ mod tests {
             page(1).union(&page(2)),
             "one final recheck after the read has completed"
         );
+
         assert_eq!(again(2200), page(2));
         assert_eq!(again(9000), page(2));
         assert_eq!(again(9001), Ranges::new());

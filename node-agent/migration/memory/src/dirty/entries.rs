@@ -99,10 +99,12 @@ mod tests {
             SWAPPED | 9,
             SWAPPED | pagemap::GUARD_ENTRY,
         ];
+
         let decoded = entries.map(|entry| {
             let entry = PagemapEntry(entry);
             (entry.is_present(), entry.is_soft_dirty(), entry.frame())
         });
+
         let expected = [
             (true, false, 7),
             (false, false, UNKNOWN_PFN),

@@ -76,6 +76,7 @@ impl FileChecksums {
             behind = data.end;
             present.insert(span_of(data));
         }
+
         self.clear(behind..usize::MAX);
         Ok((present, chunks))
     }
@@ -109,6 +110,7 @@ impl FileChecksums {
                     written.insert(span_of(page..page + 1));
                 }
             };
+
             if let Some(mapped) = mapped {
                 mapped.read(chunk.clone(), compare)?;
             } else {
@@ -117,6 +119,7 @@ impl FileChecksums {
                 compare(&buffer);
             }
         }
+
         Ok(written)
     }
 
@@ -137,6 +140,7 @@ impl FileChecksums {
                 .fill(zero_page_checksum());
             empty.extend((**group == [zero_page_checksum(); CHUNK_PAGES]).then_some(*number));
         }
+
         for number in empty.iter() {
             self.0.remove(number);
         }
@@ -161,6 +165,7 @@ fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize
     let Some(start) = seek(SeekFrom::Data(within.start as u64 * PAGE_BYTES))? else {
         return Ok(None);
     };
+
     let end = seek(SeekFrom::Hole(start))?.unwrap_or(start);
     let data =
         bytes_to_pages(start)..bytes_to_pages(end.next_multiple_of(PAGE_BYTES)).min(within.end);

@@ -62,6 +62,7 @@ impl FrameCursor<'_> {
         while runs.get(self.run).is_some_and(|run| run.span.end <= address) {
             self.run += 1;
         }
+
         let Some(run) = runs.get(self.run).filter(|run| run.span.start <= address) else {
             return false;
         };
@@ -80,6 +81,7 @@ mod tests {
         for (page, frame) in [(2, 20), (3, 30), (7, UNKNOWN_PFN), (9, 90)] {
             frames.push(page * PAGE_BYTES, frame);
         }
+
         let mut lookup = frames.lookup();
         let queries =
             [(1, 20), (2, 20), (3, 20), (4, 30), (7, UNKNOWN_PFN), (8, 90), (9, 90), (10, 90)];

@@ -72,9 +72,11 @@ impl Memfds {
                 large.entry(id(&file)).or_insert((file.blocks(), path));
             }
         }
+
         self.all.retain(|_, memfd| {
             large.remove(&memfd.origin.id()).map(|(_, path)| memfd.path = path).is_some()
         });
+
         let mut new: Vec<_> = large.into_values().collect();
         new.sort_unstable_by(|one, other| other.cmp(one));
         let new = new.into_iter().filter_map(|(_, path)| Memfd::at(path, &self.mounts));
@@ -113,6 +115,7 @@ impl Memfds {
             let fresh = !std::mem::replace(&mut memfd.is_reported, true);
             Ok(MemfdScan { number, origin: memfd.origin.clone(), fresh, present, written })
         };
+
         self.all.iter_mut().map(scan).collect()
     }
 
@@ -127,6 +130,7 @@ impl Memfds {
             .all
             .get_mut(&number)
             .ok_or(PageReadError::Memfd(io::ErrorKind::NotFound.into()))?;
+
         let read =
             read_file_pages(&memfd.open().map_err(PageReadError::Memfd)?, pages, &mut |batch| {
                 for (offset, page) in batch.pages() {
@@ -137,6 +141,7 @@ impl Memfds {
         for offset in read.zero.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
             memfd.sums.record(offset, zero_page_checksum());
         }
+
         Ok(read)
     }
 }
@@ -177,6 +182,7 @@ fn open<T>(path: &Path, wanted: impl FnOnce(&Metadata, &Path) -> Option<T>) -> O
         &fs::metadata(&path).ok().filter(|file| file.is_file() && file.nlink() == 0)?,
         &path,
     )?;
+
     // Without O_NONBLOCK, a lease on the file would block the call.
     Some((
         File::options()
@@ -206,6 +212,7 @@ fn origin(file: &Metadata, path: &Path, mounts: &MountPoints) -> Option<MemfdOri
         let (mount, is_transferred) = mounts.iter().rfind(|(point, _)| link.starts_with(point))?;
         is_transferred.then(|| MemfdKind::Deleted { mount: mount.clone() })?
     };
+
     Some(MemfdOrigin { device: file.dev(), inode: file.ino(), kind })
 }
 
@@ -223,6 +230,7 @@ impl Memfd {
         file.read_exact_at(&mut magic, 0)
             .ok()
             .filter(|()| magic != *b"\x7fELF" && !magic.starts_with(b"#!/"))?;
+
         Some(Memfd {
             path,
             origin,
@@ -243,11 +251,13 @@ impl Memfd {
         if self.origin.huge_page_bytes() > 0 && pages > bytes_to_pages(huge_pool_bytes()) {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
+
         // Reading a hole through a mapping would fill it at the agent's expense. A running task
         // could punch some, and those between huge pages can't be found.
         if is_frozen && pages <= MAPPED_PAGES_MAX && self.origin.huge_page_bytes() == 0 {
             self.mapped = MappedFile::new(file.as_fd(), pages).ok();
         }
+
         self.sums.compare(&file, pages, self.mapped.as_ref())
     }
 }

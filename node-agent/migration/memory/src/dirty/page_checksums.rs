@@ -46,18 +46,21 @@ impl PageChecksums {
                 same.insert(Span::page(address));
             }
         };
+
         let mut take = |batch: PageBatch<'_>| {
             for (address, page) in batch.pages() {
                 compare(address, page_checksum(page));
             }
             Ok::<(), Infallible>(())
         };
+
         // If the process has exited, the next scan omits it.
         if let Ok(read) = read_pages(pid, pages, &Ranges::new(), &mut take) {
             for address in addresses(&read.zero) {
                 compare(address, zero_page_checksum());
             }
         }
+
         same
     }
 }
@@ -100,6 +103,7 @@ mod tests {
         memory[offset] = 1;
         memory[offset + PAGE] = 2;
         assert_eq!(sums.changed(own, &all), all, "the target has no pages yet");
+
         let mut send = |batch: PageBatch<'_>| {
             sums.record_sent(batch.pages());
             Ok::<(), Infallible>(())
@@ -109,6 +113,7 @@ mod tests {
         assert_eq!(sums.changed(own, &all), Ranges::new());
         memory[offset + PAGE] = 3;
         memory[offset + 2 * PAGE] = 1;
+
         assert_eq!(sums.changed(own, &all), here(1).union(&here(2)));
     }
 }

@@ -64,6 +64,7 @@ impl Pagemap {
                 }
             })?;
         }
+
         Ok(present)
     }
 
@@ -82,10 +83,12 @@ impl Pagemap {
                 present.insert(pages);
             }
         }
+
         let changed = mappings.iter().filter(|span| present.within(**span).next().is_some());
         for span in changed {
             found.mappings.insert(*span);
         }
+
         found.add(&present, &Ranges::new());
         Ok(())
     }
@@ -104,11 +107,13 @@ impl Pagemap {
             if !entry.is_present() {
                 return;
             }
+
             let page = Span::page(start);
             found.present.insert(page);
             if entry.is_soft_dirty() || !before.was_in(start, entry.frame()) {
                 found.written.insert(page);
             }
+
             frames.push(start, entry.frame());
         })
     }
@@ -166,6 +171,7 @@ impl Pagemap {
             return_mask: category::WRITTEN,
             ..present_pages()
         };
+
         let mut present = Ranges::new();
         let mut written = Ranges::new();
         let done = scan.for_each(&self.file, span, &mut self.regions, |region| {
@@ -174,11 +180,13 @@ impl Pagemap {
                 written.insert(region.span());
             }
         });
+
         match done {
             Ok(()) => found.add(&present, &written),
             Err(cause) if cause.raw_os_error() == Some(libc::EPERM) => return Ok(false),
             Err(cause) => return Err(cause),
         }
+
         Ok(true)
     }
 }
@@ -201,6 +209,7 @@ pub(super) fn has_guard_pages(pid: i32, span: Span) -> io::Result<bool> {
     if guard == 0 {
         return Ok(false);
     }
+
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
     let scan = PagemapScan {
         category_mask: guard,

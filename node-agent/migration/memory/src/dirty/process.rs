@@ -119,6 +119,7 @@ mod tests {
         assert!(ProcessIdentity::read(me).unwrap().is_some());
         let mut child = std::process::Command::new("sleep").arg("9").spawn().unwrap();
         let other = child.id().cast_signed();
+
         // The child shares our address space until its `exec` completes, and `spawn` returns
         // slightly before that.
         let is_alone = (0..1000).any(|_| {
@@ -128,6 +129,7 @@ mod tests {
         let found = sharing_address_space(&[other, me, me]);
         child.kill().unwrap();
         child.wait().unwrap();
+
         assert_eq!((is_alone, found), (true, BTreeSet::from([me])));
     }
 

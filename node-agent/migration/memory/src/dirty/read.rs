@@ -174,6 +174,7 @@ impl PageReadOutcome {
                 PageKind::Unread => self.unread.insert(run),
             }
         }
+
         Ok(())
     }
 }
@@ -193,6 +194,7 @@ fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<
             _ => runs.push((kind, Span::page(start))),
         }
     }
+
     runs
 }
 

@@ -45,6 +45,7 @@ impl SharedMemory {
         let mut before = std::mem::take(&mut self.segments);
         let mut processes: Vec<&mut ProcessScan> = processes.iter_mut().collect();
         processes.sort_unstable_by_key(|found| found.process);
+
         for found in processes {
             // If the mappings are unreadable, the process has exited or its shared memory is left
             // to CRIU.
@@ -54,6 +55,7 @@ impl SharedMemory {
                 if self.segments.contains_key(&mapped.id) || taken.contains(&mapped.id) {
                     continue;
                 }
+
                 let is_same = |known: &Segment| {
                     !found.fresh && known.pid == found.pid && known.span == mapped.span
                 };
@@ -80,6 +82,7 @@ impl SharedMemory {
             let Some(found) = processes.iter_mut().find(|found| found.pid == segment.pid) else {
                 continue;
             };
+
             match segment.scan(found) {
                 Err(cause) if is_exact => {
                     return Err(ScanError::Process { pid: segment.pid, cause });
@@ -88,6 +91,7 @@ impl SharedMemory {
                 Ok(()) | Err(_) => {}
             }
         }
+
         Ok(())
     }
 
@@ -146,6 +150,7 @@ impl Segment {
         };
         found.present = found.present.union(&addresses(pages.present));
         found.written = found.written.union(&addresses(pages.written));
+
         Ok(())
     }
 }

@@ -73,6 +73,7 @@ impl DirtyPageTracker {
         if self.with_files && !(frozen && self.memfds.are_current()) {
             self.memfds.discover(&pids);
         }
+
         let sharing = sharing_address_space(&pids);
         pids.retain(|pid| !sharing.contains(pid));
         let mut before = std::mem::take(&mut self.tracked);
@@ -80,6 +81,7 @@ impl DirtyPageTracker {
         let previous_pids: Vec<u32> =
             before.values().map(|tracked| tracked.identity.process).collect();
         let mut scan = MemoryScan::default();
+
         let known: Vec<_> = pids.into_iter().map(|pid| (pid, before.remove(&pid))).collect();
         let scan_one = |(pid, known)| (pid, self.scan_process(pid, known, frozen));
         // A running container needs its CPUs.
@@ -88,6 +90,7 @@ impl DirtyPageTracker {
         } else {
             known.into_iter().map(scan_one).collect()
         };
+
         for (pid, result) in results {
             match result {
                 Ok(None) => {}
@@ -100,17 +103,21 @@ impl DirtyPageTracker {
                 Err(_) => {}
             }
         }
+
         if is_first {
             wait_for_reads(self.tracked.values_mut().map(|tracked| &mut tracked.recent));
         }
+
         let in_memory = self.memfds.ids().filter(|[device, _]| is_shared_memory(*device));
         let taken: Vec<u64> = in_memory.map(|[_, inode]| inode).collect();
         self.shared.assign_segments(&mut scan.processes, &taken);
         scan.is_exact = frozen;
+
         let here = |process: u32| scan.processes.iter().any(|found| found.process == process);
         self.exited.extend(previous_pids);
         self.exited.retain(|number| !here(*number));
         scan.exited.clone_from(&self.exited);
+
         Ok(scan)
     }
 
@@ -130,10 +137,12 @@ impl DirtyPageTracker {
                 found.written = found.written.union(&changed);
             }
         }
+
         let started = Instant::now();
         self.shared.compare(&mut scan.processes, scan.is_exact)?;
         scan.memfds = self.memfds.compare(scan.is_exact)?;
         scan.compare_time = started.elapsed();
+
         Ok(())
     }
 
@@ -200,17 +209,20 @@ impl DirtyPageTracker {
         if self.with_files {
             tracked.scan_file_mappings(pid, &mut found)?;
         }
+
         tracked.unmarked =
             tracked.unmarked.union(&tracked.recent.pages_to_recheck(started)).union(&tracked.files);
         let written = found.written.union(&tracked.pending_dirty.intersect(&found.present));
         // The scan has cleared the kernel's dirty bits, so remember the pages until `compare`
         // completes the scan.
         tracked.pending_dirty = written.clone();
+
         // A direct read that was in flight when the pages were protected has either completed or is
         // still detectable now.
         if !frozen && may_have_pinned_pages(pid) {
             tracked.recent.record(Instant::now(), found.written);
         }
+
         let process = identity.process;
         let mappings = found.mappings;
         let present = found.present;

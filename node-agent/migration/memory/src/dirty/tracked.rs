@@ -132,6 +132,7 @@ impl TrackedProcess {
         if frozen {
             return self.read_soft_dirty(pid, mappings);
         }
+
         let stopped = with_threads_stopped(pid, || {
             // Another process in the same memory could still write.
             let is_still = is_alone_in_memory(pid).unwrap_or(false);
@@ -153,6 +154,7 @@ impl TrackedProcess {
             pagemap.scan_soft_dirty(span, &mut before, &mut frames, &mut found)?;
             found.mappings.insert(span);
         }
+
         self.frames = frames;
         Ok(found)
     }
@@ -163,12 +165,14 @@ impl TrackedProcess {
         if self.protection.is_some() {
             return true;
         }
+
         match inject_userfaultfd(pid) {
             Ok(protection) => self.protection = Some(protection),
             Err(InjectError::Not64Bit { .. }) => return false,
             // The next scan retries.
             Err(_) => {}
         }
+
         true
     }
 
@@ -183,15 +187,18 @@ impl TrackedProcess {
         if self.protection.is_some() && pagemap.scan_and_protect(span, found)? {
             return Ok(true);
         }
+
         let registered = self.register(span);
         let mapping = Ranges::from_iter([span]);
         if self.unregistrable.intersect(&mapping) == mapping {
             return Ok(false);
         }
+
         let present = pagemap.scan_all_dirty(span, found)?;
         if registered {
             self.protect(&present);
         }
+
         Ok(true)
     }
 
@@ -264,6 +271,7 @@ fn inject_userfaultfd(pid: i32) -> Result<OwnedFd, InjectError> {
         session.context("enable write protection", protect::enable_async(uffd.as_fd()))?;
         Ok(uffd)
     });
+
     INJECTOR.inject(pid)
 }
 

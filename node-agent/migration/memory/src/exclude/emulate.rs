@@ -32,20 +32,24 @@ pub(super) fn scan_excluding(
             if found == capacity {
                 return Ok((regions, at));
             }
+
             let rest = Span { start: at, end: gap.end };
             // Allocate at most one region per page. CRIU's buffer is larger than needed, and
             // zeroing that much would take longer than the scan.
             let most = usize::try_from(rest.bytes() / PAGE_BYTES)
                 .map_or(capacity, |pages| capacity.min(found + pages));
             regions.resize(most, PageRegion::default());
+
             let (more, end) = scan(rest, &mut regions[found..])?;
             regions.truncate(found + more);
             if end <= at {
                 return Err(io::Error::other("PAGEMAP_SCAN made no progress"));
             }
+
             at = end;
         }
     }
+
     Ok((regions, span.end))
 }
 
@@ -68,6 +72,7 @@ pub(super) fn read_excluding(
         let to = within(gap.end)?;
         read(offset + from as u64, &mut entries[from..to])?;
     }
+
     Ok(entries)
 }
 
@@ -94,6 +99,7 @@ mod tests {
             .collect();
         let found = all.len().min(regions.len());
         regions[..found].copy_from_slice(&all[..found]);
+
         Ok((found, all.get(found).map_or(span.end, |next| next.start)))
     }
 

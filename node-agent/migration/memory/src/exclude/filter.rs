@@ -104,6 +104,7 @@ pub(super) fn install_at(
     session.stop(RESTORED_STOP_TIMEOUT, || gate.allow(&waiting).map_err(failed))?;
     session.prepare()?;
     gate.remove();
+
     let listener = session.with_scratch_page(install);
     session.finish()?;
     listener
@@ -116,6 +117,7 @@ fn install(session: &mut InjectionSession, page: u64) -> Result<OwnedFd, InjectE
     let header = [PROGRAM.len() as u64, page + 16];
     session.write(page, &header.map(u64::to_ne_bytes).concat())?;
     session.write(page + 16, &program)?;
+
     let mode = libc::SECCOMP_SET_MODE_FILTER.into();
     let flags =
         libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;

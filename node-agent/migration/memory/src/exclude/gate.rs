@@ -33,12 +33,14 @@ impl Gate {
         let events = Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?;
         let gate = Self { events, path: images.join(PARENT_DUMP_NAME) };
         let file = File::create_new(&gate.path)?;
+
         gate.events.mark(
             MarkFlags::FAN_MARK_ADD,
             MaskFlags::FAN_OPEN_PERM,
             &file,
             None::<&Path>,
         )?;
+
         Ok(gate)
     }
 

@@ -43,6 +43,7 @@ pub fn exclude_memory(
     let session = InjectionSession::open(criu)?;
     let criu = SupervisedCriu::new(criu)?;
     let active_flag = Arc::clone(&active);
+
     let run = move || {
         raise_priority(THIS_THREAD);
         // Only this thread traces CRIU. If installing the filter fails, CRIU dumps the memory too.
@@ -52,10 +53,12 @@ pub fn exclude_memory(
             Supervisor { criu, listener, excluded, segments, pagemap: Cell::default() }.run();
         }
     };
+
     thread::Builder::new()
         .name("exclude-pages".to_owned())
         .spawn(run)
         .map_err(InjectError::Thread)?;
+
     Ok(active)
 }
 
@@ -103,6 +106,7 @@ impl SupervisedCriu {
             operation: "open CRIU's pidfd and memory",
             cause,
         };
+
         Ok(Self {
             pid,
             process: pidfd(pid).map_err(failed)?,
@@ -138,6 +142,7 @@ impl Supervisor {
             libc::SYS_lseek => return self.handle_seek(call),
             _ => {}
         }
+
         let Some(pagemap) = self.target_pagemap(call)? else { return Ok(SyscallReply::Continue) };
         let reply = match self.excluded.processes.get(&pagemap.pid) {
             Some(excluded) if i64::from(call.number) == libc::SYS_ioctl => {
@@ -147,6 +152,7 @@ impl Supervisor {
             None => Ok(SyscallReply::Continue),
         };
         self.pagemap.set(Some(pagemap));
+
         reply
     }
 
@@ -160,11 +166,13 @@ impl Supervisor {
         if call.pid != self.criu.pid || name != filter::SMAPS_NAME {
             return Ok(SyscallReply::Continue);
         }
+
         let dir = fs::read_link(format!("/proc/{}/fd/{dir}", self.criu.pid))?;
         let pid = dir.file_name().and_then(|name| name.to_str()?.parse().ok());
         let Some(pid) = pid.filter(|pid| self.excluded.processes.contains_key(pid)) else {
             return Ok(SyscallReply::Continue);
         };
+
         let file = rustix::fs::memfd_create("smaps", rustix::fs::MemfdFlags::CLOEXEC)?;
         File::from(file.try_clone()?).write_all_at(vmas::smaps(pid)?.as_bytes(), 0)?;
         notify::reply_with_fd(self.listener.as_fd(), call, file.as_fd())
@@ -178,6 +186,7 @@ impl Supervisor {
         let subject = fs::metadata(&path)?;
         let id =
             maps::segment_id(subject.ino(), fs::read_link(&path)?.as_os_str().as_encoded_bytes());
+
         // System V segments are numbered separately.
         let is_excluded = self.segments.contains(&id) && maps::is_shared_memory(subject.dev())
             || id == subject.ino() && self.excluded.memfds.contains(&[subject.dev(), id]);
@@ -194,6 +203,7 @@ impl Supervisor {
         if call.pid != self.criu.pid {
             return Ok(None);
         }
+
         let fd = i32::try_from(call.arguments[0]).map_err(io::Error::other)?;
         // Only a pagemap is scanned, and CRIU can't have opened another without an intercepted
         // `openat`.
@@ -201,6 +211,7 @@ impl Supervisor {
         if let Some(known) = self.pagemap.take().filter(|known| is_scan && known.fd == fd) {
             return Ok(Some(known));
         }
+
         let path = fs::read_link(format!("/proc/{}/fd/{fd}", self.criu.pid))?;
         let pid = path
             .to_str()
@@ -218,22 +229,26 @@ impl Supervisor {
         let at = call.arguments[2];
         let mut words = [0; 96];
         self.criu.memory.read_exact_at(&mut words, at)?;
+
         let mut scan = PagemapScan::decode(&words);
         let span = Span { start: scan.start, end: scan.end };
         if !is_dump_scan(&scan) || excluded.within(span).next().is_none() {
             return Ok(SyscallReply::Continue);
         }
+
         let capacity = usize::try_from(scan.vec_len).map_err(io::Error::other)?;
         let kernel =
             |span: Span, regions: &mut [PageRegion]| scan.run(pagemap.as_fd(), span, regions);
         let (regions, walk_end) = scan_excluding(span, capacity, excluded, kernel)?;
         scan.walk_end = walk_end;
+
         self.write(
             call,
             scan.vec,
             &regions.iter().flat_map(|region| region.encode()).collect::<Vec<u8>>(),
         )?;
         self.write(call, at, &scan.encode())?;
+
         Ok(SyscallReply::Returns(regions.len() as i64))
     }
 

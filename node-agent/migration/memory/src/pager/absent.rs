@@ -74,6 +74,7 @@ impl AbsentPages {
         if self.is_empty() {
             return vec![extent];
         }
+
         let slots = slots_of(extent);
         let absent: Ranges = self.in_slots(slots).map(|(_, part)| part.span).collect();
         let parts = Ranges::from_iter([slots]).subtract(&absent);
@@ -105,6 +106,7 @@ impl AbsentPages {
         if self.requested.bytes() >= PREFETCH_BYTES_MAX {
             return None;
         }
+
         let (process, part) = self.processes.iter().find_map(|(process, lists)| {
             let prefetch = |extent: Extent| {
                 let free = Ranges::from_iter([extent.span]).subtract(&self.requested);
@@ -114,6 +116,7 @@ impl AbsentPages {
         })?;
         let part = part.within(Span { end: part.span.start + REQUEST_BYTES_MAX, ..part.span });
         self.requested.insert(part.span);
+
         Some(self.to_request(process, part, false))
     }
 
@@ -202,6 +205,7 @@ mod tests {
             fetched.insert(want.pages);
             absent.arrived(1, want.pages);
         }
+
         assert_eq!(fetched, [span(1020, 60)].into_iter().collect());
         assert!(absent.is_empty());
         assert_eq!(absent.present(extent(1000, 50, 0)), [extent(1000, 50, 0)]);
@@ -224,6 +228,7 @@ mod tests {
         assert_eq!(absent.request_urgent(extent(1016, 16, 16)), wants);
         assert_eq!(absent.arrived(1, span(1030, 4)), [extent(1030, 4, 30)]);
         assert_eq!(absent.arrived(1, span(1030, 4)), [], "duplicate pages must be ignored");
+
         assert_eq!(absent.arrived(2, span(1030, 4)), []);
     }
 }

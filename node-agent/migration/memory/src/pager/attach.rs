@@ -103,12 +103,14 @@ impl RestoredProcess {
         let shared = segments(&maps).into_iter().map(|segment| segment.span);
         let unregistered: Ranges = shared.chain(private_file_mappings(&maps)).collect();
         let pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
+
         if let Some(lost) = pages.subtract(&memory).subtract(&unregistered).iter().next() {
             return Err(AttachError::NotMapped {
                 process: self.container_pid,
                 address: lost.start,
             });
         }
+
         let fd = inject_syscalls(self.pid, |session| new_uffd(session, device));
         let fd = fd.map_err(|cause| AttachError::Inject { process: self.container_pid, cause })?;
         let excluded = stored.excluded.intersect(&memory);
@@ -155,6 +157,7 @@ impl RestoredProcess {
                 Err(cause) => return Err(self.step("register the memory")(cause)),
             }
         }
+
         Ok((ours, others))
     }
 
@@ -190,10 +193,12 @@ impl RestoredProcess {
                 let part = &mut content[at..at + bytes];
                 store.read(extent.offset, part).map_err(self.step("read the stored memory"))?;
             }
+
             memory
                 .write_all_at(&content, start)
                 .map_err(self.step("overwrite the present pages"))?;
         }
+
         Ok(())
     }
 

@@ -77,14 +77,17 @@ impl<'a> Fetcher<'a> {
             for extent in extents.iter() {
                 self.request_urgent(*extent);
             }
+
             let mut fds: Vec<PollFd<'_>> = self.poll_fds().collect();
             match poll(&mut fds, None) {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(errno) => return Err(ServeError::ReadEvents(errno.into())),
             }
+
             drop(fds);
             self.receive(store)?;
         }
+
         Ok(())
     }
 
@@ -96,6 +99,7 @@ impl<'a> Fetcher<'a> {
             self.disconnect();
             self.connection = Some(PagerConnection::new(adopt(number)));
         }
+
         let mut received = Vec::new();
         let mut buffer = std::mem::take(&mut self.buffer);
         while let Some(connection) = &self.connection {
@@ -105,9 +109,11 @@ impl<'a> Fetcher<'a> {
                 Ok(None) | Err(_) => self.disconnect(),
             }
         }
+
         self.buffer = buffer;
         self.flush();
         self.prefetch();
+
         Ok(received)
     }
 
@@ -133,6 +139,7 @@ impl<'a> Fetcher<'a> {
             PageResponse::Lost { .. } if self.absent.is_empty() => return Ok(None),
             PageResponse::Lost { reason } => return Err(ServeError::Lost(reason.to_owned())),
         };
+
         for extent in self.absent.arrived(process, pages) {
             let from = size(extent.span.start - pages.start);
             let kept = match bytes.get(from..from + size(extent.span.bytes())) {
@@ -142,6 +149,7 @@ impl<'a> Fetcher<'a> {
             };
             kept.map_err(ServeError::Store)?;
         }
+
         Ok(Some(pages))
     }
 

@@ -68,12 +68,14 @@ mod tests {
         let start = u64::from_str_radix(start, 16).unwrap();
         let end = u64::from_str_radix(end[1..].split(' ').next().unwrap(), 16).unwrap();
         let mut scanned = Ranges::new();
+
         let mut read = Ranges::new();
         // Code pages that have been executed stay present.
         let span = Span { start, end };
         presence.read(span, &mut read).unwrap();
         presence.find(span, &mut scanned).unwrap();
         presence.read(span, &mut read).unwrap();
+
         assert!(!read.is_empty() && scanned.subtract(&read).is_empty(), "{scanned:?} {read:?}");
     }
 }

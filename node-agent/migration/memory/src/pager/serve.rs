@@ -162,10 +162,12 @@ impl<'a> FaultServer<'a> {
             if started.elapsed() < YIELD_PERIOD {
                 std::thread::yield_now();
             }
+
             self.needs_retry = false;
             self.poll_events(pause)?;
             let resolved = self.handle_faults()?;
             let filled = self.fill_fetched()? || self.fill_some()?;
+
             pause = match (
                 resolved && filled,
                 filled || self.needs_retry || !self.fetcher.has_absent_pages(),
@@ -196,6 +198,7 @@ impl<'a> FaultServer<'a> {
                 }
             }
         }
+
         Ok(all)
     }
 
@@ -212,6 +215,7 @@ impl<'a> FaultServer<'a> {
                     self.fetcher.request_urgent(extent);
                     return Ok(false);
                 };
+
                 match self.copy(at, extent)? {
                     // Some neighboring pages can't be filled, so try the faulting page alone.
                     FillOutcome::MappingChanged => self.copy(at, extent.within(page))?,
@@ -224,6 +228,7 @@ impl<'a> FaultServer<'a> {
                 .map_or_else(|stopped| classify(stopped.cause), |()| FillOutcome::Filled),
             FaultAction::Later => FillOutcome::Retry,
         };
+
         match outcome {
             FillOutcome::Filled | FillOutcome::MappingChanged => {
                 // The page may have been present already, or be unmapped. Wake the thread so that
@@ -278,6 +283,7 @@ impl<'a> FaultServer<'a> {
         if !self.fetcher.has_absent_pages() {
             client.cursor = 0;
         }
+
         while let Some(next) =
             client.space.next(client.cursor, CHUNK_BYTES).filter(|_| !client.gone)
         {
@@ -286,6 +292,7 @@ impl<'a> FaultServer<'a> {
             }
             client.cursor = next.span.end;
         }
+
         None
     }
 
@@ -304,6 +311,7 @@ impl<'a> FaultServer<'a> {
             }
             FillOutcome::Unexpected => return Err(fill_error(extent.span.start, Errno::INVAL)),
         }
+
         Ok(false)
     }
 }

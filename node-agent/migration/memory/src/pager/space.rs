@@ -95,6 +95,7 @@ impl AddressSpace {
         if self.deferred.iter().any(|remap| holds(remap.at, address)) {
             return FaultAction::Later;
         }
+
         let start = address / FAULT_WINDOW_BYTES * FAULT_WINDOW_BYTES;
         let window = Span { start, end: start + FAULT_WINDOW_BYTES };
         self.missing
@@ -148,6 +149,7 @@ impl AddressSpace {
                 self.deferred.push(DeferredRemap { at: shift(from), missing });
             }
         }
+
         self.apply_deferred();
     }
 
@@ -169,6 +171,7 @@ impl AddressSpace {
                 self.deferred.push(remap);
                 continue;
             }
+
             self.registered.insert(remap.at);
             for extent in remap.missing.iter() {
                 self.missing.insert(extent);
@@ -239,18 +242,21 @@ mod tests {
         let unmapped = MappingChange::Unmapped(span(32, 8));
         check(&[moved(0, 8, 32)], 33, FaultAction::Later);
         check(&[moved(0, 8, 32), unmapped], 33, FaultAction::Copy(extent(32, 8, 100)));
+
         // One thread remaps 32..40 elsewhere instead. Its second event arrives late, or both do.
         for moves in [[moved(32, 8, 300), moved(0, 8, 32)], [moved(0, 8, 32), moved(32, 8, 300)]] {
             check(&moves, 33, FaultAction::Later);
             check(&[moves[0], moves[1], unmapped], 33, FaultAction::Copy(extent(32, 8, 100)));
             check(&[moves[0], moves[1], unmapped], 301, FaultAction::Copy(extent(300, 4, 132)));
         }
+
         // The incoming memory is remapped again, or discarded, before the unmap event for the old
         // memory arrives.
         let onward = [moved(32, 8, 300), moved(0, 8, 32), moved(32, 8, 400)];
         check(&onward, 401, FaultAction::Copy(extent(400, 8, 100)));
         check(&onward, 301, FaultAction::Copy(extent(300, 4, 132)));
         check(&[onward.as_slice(), &[unmapped, unmapped]].concat(), 33, FaultAction::Zero);
+
         check(
             &[moved(0, 8, 32), MappingChange::Removed(span(33, 1)), unmapped],
             33,

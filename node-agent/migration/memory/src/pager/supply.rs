@@ -88,6 +88,7 @@ impl PagerConnection {
         if self.receive(&mut bytes)? == 0 {
             return Ok(None);
         }
+
         let [process, start, end, rest] = numbers(&bytes);
         let pages = Span { start, end };
         Ok(Some(PageRequest {
@@ -135,6 +136,7 @@ impl PagerConnection {
         let Some((header, bytes)) = buffer[..length].split_first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
         };
+
         let [kind, process, start, end] = numbers(header);
         let process = number(process)?;
         let pages = Span { start, end };
@@ -196,6 +198,7 @@ mod tests {
         let request = PageRequest { process: 7, pages, urgent: true, left_bytes: 1 << 40 };
         pager.send_request(&request).unwrap();
         assert_eq!(agent.recv_request().unwrap(), Some(request));
+
         let bytes = vec![5; 0x2000];
         let mut buffer = Vec::new();
         for response in [
@@ -206,6 +209,7 @@ mod tests {
             agent.send_response(response).unwrap();
             assert_eq!(pager.recv_response(&mut buffer).unwrap(), Some(response));
         }
+
         assert_eq!(pager.recv_response(&mut buffer).unwrap_err().kind(), io::ErrorKind::WouldBlock);
         drop(agent);
         assert_eq!(pager.recv_response(&mut buffer).unwrap(), None);

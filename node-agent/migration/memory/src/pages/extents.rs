@@ -77,6 +77,7 @@ impl Extents {
         if span.is_empty() {
             return;
         }
+
         debug_assert!(self.within(span).next().is_none(), "stored twice: {span:?}");
         if let Some(next) = self.0.get(&span.end).copied()
             && next.offset == offset + span.bytes()
@@ -84,6 +85,7 @@ impl Extents {
             self.0.remove(&span.end);
             span.end = next.end;
         }
+
         if let Some((start, before)) = self.0.range(..span.start).next_back()
             && before.end == span.start
             && before.offset + (span.start - start) == offset
@@ -91,6 +93,7 @@ impl Extents {
             span.start = *start;
             offset = before.offset;
         }
+
         self.0.insert(span.start, Tail { end: span.end, offset });
     }
 
@@ -107,6 +110,7 @@ impl Extents {
                 self.0.insert(span.start, Tail { end: span.end, offset });
             }
         }
+
         let parts = touched.into_iter().map(|extent| extent.within(span));
         parts.filter(|part| !part.span.is_empty()).collect()
     }
@@ -153,6 +157,7 @@ mod tests {
                 && pair[0].offset + pair[0].span.bytes() == pair[1].offset;
             assert!(pair[0].span.end <= pair[1].span.start && !joined, "{pair:?}");
         }
+
         let pages = |extent: &Extent| {
             let first = extent.span.start / PAGE_BYTES;
             let at = extent.offset / PAGE_BYTES;

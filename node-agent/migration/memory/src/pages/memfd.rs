@@ -108,6 +108,7 @@ impl IncomingMemfd {
             }
             MemfdKind::Deleted { mount } => unnamed_on(mount)?,
         });
+
         let procs = File::options().write(true).open(cgroup.join("cgroup.procs"))?;
         let (requests, theirs) = UnixStream::pair()?;
         let keep = [file.as_raw_fd(), procs.as_raw_fd(), theirs.as_raw_fd()];
@@ -131,6 +132,7 @@ impl IncomingMemfd {
                     )
                 })?;
         }
+
         self.allocated.insert(pages);
         match self.origin.huge_page_bytes() {
             0 => self.file.write_all_at(bytes, pages.start),
@@ -185,6 +187,7 @@ fn allocate(file: &File, mut procs: &File, mut requests: &UnixStream) -> io::Res
     // The OOM killer must be able to end this process, even if the agent is exempt.
     let score = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty())?;
     rustix::io::write(score, b"1000")?;
+
     loop {
         let mut request = [[0; 8]; 2];
         requests.read_exact(request.as_flattened_mut())?;

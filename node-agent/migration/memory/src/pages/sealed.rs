@@ -104,6 +104,7 @@ impl SealedStore {
         let mut index = File::from(self.index);
         let mut bytes = Vec::new();
         index.rewind().and_then(|()| index.read_to_end(&mut bytes)).map_err(UnsealError::Read)?;
+
         let (memory_bytes, processes) = decode(&bytes).map_err(UnsealError::Corrupt)?;
         Ok(UnsealedStore {
             processes,
@@ -141,11 +142,13 @@ fn encode(memory_bytes: u64, processes: &BTreeMap<u32, StoredProcess>) -> Vec<u6
         for ranges in [&stored.excluded, &stored.missing] {
             numbers.extend(ranges.iter().flat_map(|span| [span.start, span.end]));
         }
+
         numbers.extend(stored.pages.iter().flat_map(|extent| {
             let Extent { span, offset } = extent;
             [span.start, span.end, offset]
         }));
     }
+
     numbers
 }
 
@@ -156,6 +159,7 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, ProcessPages>), &'static s
     if next()? != MAGIC {
         return Err("bad magic number");
     }
+
     let memory_bytes = next()?;
     let mut processes = BTreeMap::new();
     for _ in 0..next()? {
@@ -167,9 +171,11 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, ProcessPages>), &'static s
         for _ in 0..spans {
             taken.excluded.insert(span(next()?, next()?)?);
         }
+
         for _ in 0..missing {
             taken.missing.insert(span(next()?, next()?)?);
         }
+
         let mut behind = 0;
         for _ in 0..extents {
             let extent = Extent { span: span(next()?, next()?)?, offset: next()? };
@@ -179,8 +185,10 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, ProcessPages>), &'static s
             behind = extent.span.end;
             taken.pages.insert(extent);
         }
+
         processes.insert(process, taken);
     }
+
     if numbers.next().is_some() { Err("trailing data") } else { Ok((memory_bytes, processes)) }
 }
 
@@ -218,14 +226,17 @@ mod tests {
         assert_eq!(read[&1].pages, stored()[&1].pages);
         assert_eq!(read[&1].excluded, stored()[&1].excluded);
         assert_eq!(read[&1].missing, stored()[&1].missing);
+
         for cut in 0..numbers.len() {
             assert!(decode(&bytes(&numbers[..cut])).is_err(), "cut at {cut}");
         }
+
         assert!(decode(&bytes(&[numbers.as_slice(), &[0]].concat())).is_err());
         let mut unaligned = numbers.clone();
         let mut reversed = numbers.clone();
         unaligned[7] += 1;
         reversed.swap(11, 12);
+
         assert!(decode(&bytes(&unaligned)).is_err() && decode(&bytes(&reversed)).is_err());
     }
 

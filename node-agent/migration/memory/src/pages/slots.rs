@@ -36,13 +36,16 @@ impl SlotAllocator {
                 self.end += wanted;
                 break;
             };
+
             let used = free.min(wanted);
             if used < free {
                 self.free.insert(offset + used, free - used);
             }
+
             taken.push(Slot { offset, bytes: used });
             wanted -= used;
         }
+
         taken
     }
 
@@ -57,9 +60,11 @@ impl SlotAllocator {
             offset = before;
             bytes += length;
         }
+
         if let Some(length) = self.free.remove(&(offset + bytes)) {
             bytes += length;
         }
+
         if offset + bytes == self.end {
             self.end = offset;
         } else {
@@ -93,9 +98,11 @@ mod tests {
         for room in [slot_at(6, 1), slot_at(1, 2), slot_at(8, 1)] {
             slots.release(room);
         }
+
         assert_eq!(slots.used(), 6 * PAGE_BYTES);
         assert_eq!(slots.allocate(2 * PAGE_BYTES), [slot_at(1, 2)]);
         assert_eq!(slots.allocate(3 * PAGE_BYTES), [slot_at(6, 1), slot_at(8, 1), slot_at(10, 1)]);
+
         assert_eq!(slots.allocate(0), []);
     }
 
@@ -106,6 +113,7 @@ mod tests {
         for room in [slot_at(1, 1), slot_at(3, 1), slot_at(2, 1)] {
             slots.release(room);
         }
+
         assert_eq!(slots.free, BTreeMap::from([(PAGE_BYTES, 3 * PAGE_BYTES)]));
         slots.release(slot_at(4, 2));
         assert_eq!((slots.end(), slots.used()), (PAGE_BYTES, PAGE_BYTES));

@@ -44,6 +44,7 @@ impl Epoll {
                 data: item.get("event.data")?,
             });
         }
+
         Ok(Self(watches))
     }
 

@@ -149,6 +149,7 @@ impl InetSocket {
             if !is_reset {
                 call!(script, getsockopt(fd, libc::SOL_SOCKET, libc::SO_ERROR, [0_u32], [4_u32]));
             }
+
             call!(script, shutdown(fd, libc::SHUT_RDWR)).tolerating(libc::ENOTCONN);
             return Ok(());
         }
@@ -168,12 +169,15 @@ impl InetSocket {
     /// The task may have changed the options that once allowed this.
     fn bind(&self, fd: i32, script: &mut Script) -> Result<()> {
         const FREEBIND: (i32, i32) = (libc::IPPROTO_IP, libc::IP_FREEBIND);
+
         set_flag(fd, (libc::SOL_SOCKET, libc::SO_REUSEADDR), true, script);
         set_flag(fd, (libc::SOL_SOCKET, libc::SO_REUSEPORT), self.shares_port, script);
         set_flag(fd, FREEBIND, true, script);
+
         let local = encode(self.local);
         call!(script, bind(fd, &local[..], local.len()));
         set_flag(fd, FREEBIND, false, script);
+
         self.settings.set_options(fd, |option| option == FREEBIND, script)
     }
 
@@ -186,6 +190,7 @@ impl InetSocket {
         if let Role::Connecting { peer, sequence } = self.role {
             tcp::connect(fd, peer, sequence, script);
         }
+
         resize_buffers(fd, self.buffers, script)?;
         self.settings.set_options(fd, |option| SET_LAST.contains(&option), script)
     }
@@ -199,12 +204,14 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     if inet.is_set("inet_opt")? {
         require_unset(&inet.follow("inet_opt", "ip_options_rcu")?, &["opt.optlen"])?;
     }
+
     if socket.family == libc::AF_INET6 {
         require_unset(
             &inet.follow("pinet6", "ipv6_pinfo")?,
             &["opt", "ipv6_mc_list", "ipv6_ac_list"],
         )?;
     }
+
     if socket.sock.is_set("sk_reuseport_cb")? {
         require_unset(&socket.sock.follow("sk_reuseport_cb", "sock_reuseport")?, &["prog"])?;
     }
@@ -217,6 +224,7 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     let keys: Vec<_> =
         ["md5sig_info", "ao_info"].into_iter().filter(|member| tcp.has(member)).collect();
     require_unset(&tcp, &keys)?;
+
     require_unset(&tcp, &["inet_conn.icsk_ulp_ops", "urg_data"])
 }
 

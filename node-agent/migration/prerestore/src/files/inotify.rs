@@ -67,6 +67,7 @@ impl Inotify {
             call!(script, inotify_add_watch(fd, &*file.path, mask | libc::IN_DONT_FOLLOW))
                 .returning(*number);
         }
+
         call!(script, ioctl(fd, INOTIFY_IOC_SETNEXTWD, self.next_number.max(1)));
         Ok(())
     }
@@ -111,6 +112,7 @@ fn find(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf
         if !root.metadata(mount).is_ok_and(|top| top.dev() == device) {
             continue;
         }
+
         for skipped in 0..=names.len() {
             let mut path = mount.to_owned();
             path.extend(&names[skipped..]);
@@ -123,6 +125,7 @@ fn find(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf
             }
         }
     }
+
     Err(Unsupported::Inotify.into())
 }
 

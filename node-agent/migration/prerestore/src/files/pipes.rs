@@ -77,6 +77,7 @@ impl Pipe {
         for chunk in self.data.chunks(CHUNK_BYTES) {
             call!(script, write(fd, chunk, chunk.len())).returning(chunk.len());
         }
+
         Ok(ends)
     }
 }

@@ -110,6 +110,7 @@ impl RawFile<'_> {
             .survey
             .resolver
             .resolve(key, || self.process.proc_path(format_args!("fd/{}", self.fd)))?;
+
         let name = match &linked {
             Linked::Unnamed(file) if file.directory.is_none() && self.is_uncounted_writer()? => {
                 return Ok(Kind::Plain(Object::Memfd(file.inode())));
@@ -169,6 +170,7 @@ impl RawFile<'_> {
         let file =
             OpenFile { flags: self.flags()?, position, recipient: self.recipient()?, object };
         self.survey.resolver.budget.charge((&file, &pipe))?;
+
         Ok(Found { file, pipe, may_be_locked: self.inode.is_set("i_flctx")? })
     }
 

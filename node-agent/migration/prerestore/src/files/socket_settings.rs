@@ -22,6 +22,7 @@ impl Settings {
     pub(super) fn read(socket: &RawSocket, fd: &OwnedFd, raw: &RawFile<'_>) -> Result<Self> {
         let RawSocket { sock, family, kind, protocol, state } = socket;
         require_unset(sock, &["sk_error_queue.qlen", "sk_zckey"])?;
+
         // Peeking would move the offset.
         require(
             sock.get::<u32>("sk_peek_off")?.cast_signed() < 0,
@@ -36,16 +37,19 @@ impl Settings {
             protocol: *protocol,
             listens: *state == LISTENING || may_listen_later,
         };
+
         let options = if *protocol == IPPROTO_TCP && *state == ESTABLISHED {
             raw.survey.option_cache.options(&handle, socket)?
         } else {
             handle.options()
         };
+
         if let Some(&SocketOption { level, number, .. }) =
             options.iter().find(|option| !option.is_unprivileged())
         {
             return Err(Unsupported::SocketOption { level, number }.into());
         }
+
         Ok(Self { owner: Owner::of_inode(&raw.inode, raw.survey.spec)?, options })
     }
 

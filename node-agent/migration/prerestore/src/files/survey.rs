@@ -78,6 +78,7 @@ impl<'a> Survey<'a> {
         for process in container.0.values() {
             survey.add(process)?;
         }
+
         Ok(survey)
     }
 
@@ -104,10 +105,12 @@ impl<'a> Survey<'a> {
             if address == 0 {
                 continue;
             }
+
             let file = *self.ids.entry(address).or_insert(self.homes.len());
             if file == self.homes.len() {
                 self.homes.push(Home { process, fd, address });
             }
+
             table.insert(
                 fd,
                 Descriptor { file, closes_on_exec: on_exec[index / 8] >> (index % 8) & 1 == 1 },

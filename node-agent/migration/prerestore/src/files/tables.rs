@@ -58,6 +58,7 @@ impl<'a> Tables<'a> {
                 if descriptor.file == homes.len() {
                     homes.push(Place { process, fd });
                 }
+
                 table.wanted.insert(fd);
                 table
                     .missing
@@ -66,6 +67,7 @@ impl<'a> Tables<'a> {
                     .push((fd, descriptor.closes_on_exec));
             }
         }
+
         require(homes.len() == files, Error::Invalid("number of files"))?;
 
         processes.entry(INIT).or_default().open.extend(held);
@@ -194,6 +196,7 @@ impl<'a> Tables<'a> {
             }
             self.script.push(Step::InBackground);
         }
+
         self.script.push(Step::Barrier);
     }
 

@@ -109,6 +109,7 @@ pub(super) fn check_connections(files: &[OpenFile]) -> Result<()> {
             server_address(server, files)?;
         }
     }
+
     (0..files.len())
         .filter_map(|id| End::of(id, files))
         .try_for_each(|end| end.origin(files).map(drop))
@@ -138,6 +139,7 @@ impl UnixSocket {
                 .as_ref()
                 .and_then(|address| path_of(address))
                 .map(|path| bound_file(path, &fd, raw));
+
             let listener = if socket.state == LISTENING {
                 Some((Actor::read(socket, &fd, raw)?, socket.backlog()?))
             } else {
@@ -178,6 +180,7 @@ impl UnixSocket {
                 if let Some((actor, _)) = listener {
                     actor.visit(tables.script);
                 }
+
                 let place = self.open(tables);
                 self.bind(place.fd, *file, tables.script);
                 if let Some((actor, backlog)) = listener {
@@ -185,6 +188,7 @@ impl UnixSocket {
                     call!(tables.script, listen(place.fd, *backlog));
                     Identity::ROOT.assume(tables.script);
                 }
+
                 if let Some(address) = &self.address
                     && !self.queue.is_empty()
                 {
@@ -192,6 +196,7 @@ impl UnixSocket {
                     self.queue.restore(sender, tables.script);
                     tables.release(sender);
                 }
+
                 tables.deliver(id, place);
                 Ok(())
             }
@@ -296,12 +301,14 @@ impl<'a> End<'a> {
                 end.socket.queue.restore(*other, tables.script);
             }
         }
+
         for (end, place) in ends.into_iter().zip(places) {
             match end {
                 Some(end) => tables.deliver(end.id, place),
                 None => tables.release(place),
             }
         }
+
         Ok(())
     }
 

@@ -83,6 +83,7 @@ impl AddressSpace {
         if self.vdso != vdso {
             changes.push(Change::MoveVdso { from: self.vdso.clone(), to: vdso.to_vec() });
         }
+
         changes.extend(additions);
         Diff {
             changes,
@@ -110,6 +111,7 @@ impl AddressSpace {
                 && below.flags == new.flags
                 && shows_the_same(below, new)
         });
+
         new.backing == Backing::Anonymous
             && new.flags & WRITE != 0
             && !self.inherited.contains(old.span.start)
@@ -172,6 +174,7 @@ mod tests {
                         offset: shift.map_or(0, |shift| start + shift * PAGE_BYTES),
                     });
                 }
+
                 mappings
             })
     }

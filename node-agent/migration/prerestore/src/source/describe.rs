@@ -134,6 +134,7 @@ impl Describer {
             };
             Ok((process.id, state))
         });
+
         states.into_iter().collect()
     }
 }
@@ -191,6 +192,7 @@ fn zombies(container: &Container, namespace: PidNamespace) -> Result<Vec<Process
             }
         }
     }
+
     require(zombies.len() <= ZOMBIES_MAX, Unsupported::Size)?;
     zombies.sort_by_key(|zombie| zombie.session != zombie.id);
     Ok(zombies)

@@ -174,6 +174,7 @@ impl Follower {
             };
             let sent = original.send(id, &mut mirror, sink);
             self.mirrors.insert(id, mirror);
+
             sent?;
         }
 

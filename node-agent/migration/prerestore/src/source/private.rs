@@ -143,11 +143,13 @@ impl Original {
                 }
                 Ok(())
             });
+
             // A running process may have exited, or unmapped the pages.
             if let Err(PageReadError::Sink(error)) = outcome {
                 return Err(error);
             }
         }
+
         Ok(read)
     }
 

@@ -99,6 +99,7 @@ impl SharedFiles {
                 file.compare_all(true)?;
             }
         }
+
         Ok(())
     }
 
@@ -126,6 +127,7 @@ impl SharedFiles {
             sink.update(&Update::Shared(layout.clone()))?;
             file.sent = Some(layout);
         }
+
         Ok(())
     }
 
@@ -256,6 +258,7 @@ impl SharedFile {
             }
             self.discard(sink)?;
         }
+
         Ok(())
     }
 

@@ -86,12 +86,15 @@ impl Stopper {
             if self.interrupted.is_empty() {
                 return Ok(());
             }
+
             if since.elapsed() > VFORK_TIMEOUT {
                 self.help_vfork_children(freezer)?;
                 since = Instant::now();
             }
+
             self.poll()?;
         }
+
         Err(io::Error::new(ErrorKind::TimedOut, "a thread didn't stop in time").into())
     }
 
@@ -167,6 +170,7 @@ impl Stopper {
                 }
             },
         }
+
         Ok(())
     }
 }

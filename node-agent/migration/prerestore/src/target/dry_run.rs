@@ -29,6 +29,7 @@ pub fn dry_run(updates: &[Update]) -> Result<()> {
             lay_out(&model.plan(update)?);
             continue;
         };
+
         for state in states.values() {
             for script in model.plan_completion(state, Clocks { monotonic_ns: 1, boot_ns: 1 })? {
                 lay_out(&script);

@@ -60,6 +60,7 @@ impl Model {
                 return Err(Error::Invalid("update"));
             }
         }
+
         Ok(script)
     }
 

@@ -90,8 +90,10 @@ impl Tracer {
                     }
                 }
             }
+
             self.run_batch(thread, &batch)?;
         }
+
         Ok(())
     }
 
@@ -146,6 +148,7 @@ impl Tracer {
             Step::ExpectAffinity(mask) => threads::expect_affinity(tid, mask)?,
             Step::ChooseSegmentId(id) => system_v::choose_next_id(tid, *id)?,
         }
+
         Ok(())
     }
 
@@ -245,6 +248,7 @@ fn failure(thread: Id, batch: &Batch<'_>, progress: &StubProgress) -> Error {
         .nth_back(left.saturating_sub(1))
         .map(ToString::to_string)
         .unwrap_or_default();
+
     let cause = match i32::try_from(progress.result) {
         Ok(error @ -4095..0) => io::Error::from_raw_os_error(-error),
         _ => io::Error::other(format!("unexpected result {}", progress.result)),

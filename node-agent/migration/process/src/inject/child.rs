@@ -150,6 +150,7 @@ fn send_reply(socket: &OwnedFd, done: &Result<OwnedFd, InjectError>) {
     if let Ok(descriptor) = &descriptor {
         control.push(SendAncillaryMessage::ScmRights(descriptor));
     }
+
     let number = descriptor.as_ref().map_or_else(|error| to_errno(error), |_| 0).to_ne_bytes();
     // If the parent has exited, nobody needs the reply.
     let _sent = sendmsg(socket, &[IoSlice::new(&number)], &mut control, SendFlags::NOSIGNAL);
@@ -160,6 +161,7 @@ fn receive(socket: &OwnedFd) -> io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     recvmsg(socket, &mut [IoSliceMut::new(&mut number)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+
     let descriptor = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,

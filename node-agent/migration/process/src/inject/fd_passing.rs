@@ -39,12 +39,14 @@ impl InjectionSession {
             libc::SYS_socketpair,
             [to_register(libc::AF_UNIX), kind, 0, page + layout::SOCKETS, 0, 0],
         )?;
+
         let ours = self.read_i32(page + layout::SOCKETS)?;
         let theirs = self.read_i32(page + layout::SOCKETS + 4)?;
         let received = self.send_to(ours, fd).and_then(|()| self.receive_from(theirs, page));
         let closed = self.close(ours).and(self.close(theirs));
         let number = received?;
         closed?;
+
         Ok(number)
     }
 
@@ -54,6 +56,7 @@ impl InjectionSession {
         let mut control = SendAncillaryBuffer::new(&mut space);
         let descriptors = [fd];
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
+
         let sent =
             sendmsg(socket.as_fd(), &[IoSlice::new(b"d")], &mut control, SendFlags::NOSIGNAL);
         self.context("send a descriptor", sent.map(drop).map_err(Into::into))
@@ -67,11 +70,13 @@ impl InjectionSession {
             [0, 0, page + layout::IOVEC, 1, page + layout::CONTROL, layout::CONTROL_BYTES, 0];
         self.write_words(page + layout::MESSAGE, &message)?;
         self.write_words(page + layout::DESCRIPTOR, &[!0])?;
+
         let flags = to_register(libc::MSG_CMSG_CLOEXEC | libc::MSG_DONTWAIT);
         self.syscall(
             libc::SYS_recvmsg,
             [to_register(socket), page + layout::MESSAGE, flags, 0, 0, 0],
         )?;
+
         match self.read_i32(page + layout::DESCRIPTOR)? {
             // The message arrived without the descriptor, probably because the tracee is at its
             // descriptor limit.

@@ -89,6 +89,7 @@ fn stop_all(pid: i32, process: &OwnedFd) -> Result<(), InjectError> {
         if running.is_empty() {
             return Ok(());
         }
+
         for thread in running {
             stop(pid, thread, process, deadline)?;
         }

@@ -39,9 +39,11 @@ pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectErr
             None => {}
         }
     }
+
     if !is_alive {
         return Err(InjectError::Exited { pid });
     }
+
     own.iter().find_map(|range| search(memory, range)).ok_or(InjectError::NoInstruction { pid })
 }
 
@@ -81,13 +83,16 @@ mod tests {
             "1000-3000 r-xp 00000000 00:00 0                  [vdso]",
             Some(CodeRange::Vdso(0x1000..0x3000)),
         );
+
         for name in ["/tmp/[vdso]", "/tmp/x [vdso]", "/usr/lib/libc.so.6", ""] {
             let line = format!("1000-3000 r-xp 00000000 fe:00 39                  {name}");
             check(&line, Some(CodeRange::Own(0x1000..0x3000)));
         }
+
         check("1000-3000 r--p 00000000 00:00 0                  [vvar]", None);
         check("1000-3000 --xp 00000000 00:00 0                  [vsyscall]", None);
         check("1000-3000 r--p 00000000 fe:00 39                  /usr/lib/libc.so.6", None);
+
         check("", None);
     }
 }

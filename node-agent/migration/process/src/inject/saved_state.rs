@@ -25,6 +25,7 @@ impl SavedThreadState {
             ptrace::registers(pid).map_err(|cause| trace_error(pid, "read registers", cause))?;
         let mask = ptrace::signal_mask(pid)
             .map_err(|cause| trace_error(pid, "read the signal mask", cause))?;
+
         // Kernels before 5.13 do not report the rseq address. Like CRIU, skip rseq handling there.
         let rseq = ptrace::rseq(pid).unwrap_or(None).map(|at| at + RSEQ_CS_OFFSET);
         let critical = rseq.and_then(|at| Some((at, read_array(memory, at).ok()?)));

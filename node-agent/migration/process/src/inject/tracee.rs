@@ -85,12 +85,14 @@ impl InjectionSession {
         let mut session = Self::open(pid)?;
         session.prepare()?;
         let done = work(&mut session);
+
         if let SessionState::Prepared(saved) | SessionState::Injected(saved) =
             std::mem::replace(&mut session.state, SessionState::Detached)
         {
             session.restore_registers(&saved)?;
             session.restore_signal_mask(&saved)?;
         }
+
         done
     }
 
@@ -104,12 +106,14 @@ impl InjectionSession {
         if read_array(&self.memory, self.instruction).ok() != Some(SYSCALL) {
             return Err(InjectError::NoInstruction { pid: self.pid });
         }
+
         // Suspend seccomp only now. The filters had to stay in force while the process was still
         // running.
         self.context("suspend seccomp filters", ptrace::suspend_filters(self.pid))?;
         // From here on, only SIGKILL and SIGSTOP are delivered.
         self.context("block signals", ptrace::set_signal_mask(self.pid, !0))?;
         self.state = SessionState::Prepared(saved);
+
         Ok(())
     }
 
@@ -128,6 +132,7 @@ impl InjectionSession {
         let (SessionState::Prepared(saved) | SessionState::Injected(saved)) = self.state else {
             return Err(trace_error(self.pid, "run a syscall", io::ErrorKind::NotConnected.into()));
         };
+
         self.state = SessionState::Injected(saved);
         let registers = Registers {
             rip: self.instruction,
@@ -144,11 +149,13 @@ impl InjectionSession {
         };
         self.set_registers(&registers)?;
         self.run_to_syscall_entry(saved)?;
+
         let is_ours = self.verify_syscall_entry(&registers)?;
         self.run_to_syscall_exit()?;
         if !is_ours {
             return Err(InjectError::NoInstruction { pid: self.pid });
         }
+
         let after = self.context("read registers", ptrace::registers(self.pid))?;
         let result = after.rax.cast_signed();
         match i32::try_from(-i128::from(result)) {
@@ -245,10 +252,12 @@ impl InjectionSession {
                 Err(error) => return Err(error),
             }
         }
+
         self.context("interrupt the thread", ptrace::interrupt(self.pid))?;
         if tracee.await_stop(None)? == StopReason::Syscall {
             return Ok(());
         }
+
         self.restore_registers(&saved)?;
         self.state = SessionState::Prepared(saved);
         Err(InjectError::Busy { pid: self.pid })

@@ -62,15 +62,18 @@ impl Tracee<'_> {
             {
                 return Ok(stop);
             }
+
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 break;
             }
+
             if attempt < YIELDING_POLLS {
                 thread::yield_now();
             } else {
                 self.pause()?;
             }
         }
+
         Err(InjectError::Busy { pid: self.pid })
     }
 
@@ -81,6 +84,7 @@ impl Tracee<'_> {
         if !is_alive(self.pid) {
             return Err(InjectError::Exited { pid: self.pid });
         }
+
         let mut watched = [PollFd::new(self.process, PollFlags::IN)];
         match poll(&mut watched, Some(&POLL_INTERVAL)) {
             Ok(0) | Err(rustix::io::Errno::INTR) => Ok(()),

@@ -208,6 +208,7 @@ fn read_program(blocks: usize) -> Vec<u64> {
             insn(CALL, 0, 0, 0, PROBE_READ_KERNEL),
             insn(STORE, 6, 0, block, 0),
         ]);
+
         for (from, to) in words().zip(words().skip(1)) {
             program.extend([
                 insn(LOAD, 1, STACK, from - BLOCK_BYTES, 0),
@@ -223,6 +224,7 @@ fn read_program(blocks: usize) -> Vec<u64> {
 /// `context[1] = map; context[0] = map_lookup_percpu_elem(map, &zero, context[0])`
 fn locate_value_program(map_fd: i32) -> Vec<u64> {
     const LOOKUP_PER_CPU: i32 = 195;
+
     vec![
         insn(MOVE, 6, 1, 0, 0),
         insn(SET, 1, 0, 0, 0),
@@ -243,6 +245,7 @@ fn locate_value_program(map_fd: i32) -> Vec<u64> {
 /// `if (task) seq_write(meta->seq, {task, task_pt_regs(task)})`
 fn list_tasks_program() -> Vec<u64> {
     const TASK_REGISTERS: i32 = 175;
+
     vec![
         insn(MOVE, 6, 1, 0, 0),
         insn(LOAD, 1, 6, 8, 0),

@@ -17,12 +17,14 @@ pub fn fork_with<const N: usize>(keep: [RawFd; N], work: impl FnOnce()) -> io::R
     // async-signal-safe (signal-safety(7)).
     let pid = unsafe { libc::fork() };
     let forked = if pid < 0 { Err(io::Error::last_os_error()) } else { Ok(pid) };
+
     if pid == 0 {
         close_others(keep);
         // The child must not return: the frames further up on the stack belong to the parent.
         let ended = catch_unwind(AssertUnwindSafe(work));
         exit_now(i32::from(ended.is_err()));
     }
+
     before.thread_set_mask()?;
     forked
 }

@@ -38,6 +38,7 @@ impl MappedFile {
             SaFlags::SA_ONSTACK,
             SigSet::empty(),
         );
+
         // SAFETY: the handler makes only system calls, and touches a thread-local that needs no
         // initialization.
         (*PREVIOUS_ACTION.get_or_init(|| unsafe { sigaction(Signal::SIGBUS, &action) }))?;
@@ -80,12 +81,14 @@ impl MappedFile {
         let range = (self.address + pages.start * PAGE, self.address + pages.end * PAGE);
         READING.set(range);
         compiler_fence(Ordering::SeqCst);
+
         // SAFETY: the range is mapped and readable until `self` is dropped, and the handler keeps
         // it so. Other processes may write to it, but every value is a valid `u8`.
         let result = read(unsafe {
             std::slice::from_raw_parts(with_exposed_provenance(range.0), range.1 - range.0)
         });
         compiler_fence(Ordering::SeqCst);
+
         if READING.replace((0, 0)) == range {
             Ok(result)
         } else {
@@ -113,6 +116,7 @@ pub fn write_huge_pages(
     let [skipped, length] =
         [offset - start, end - start].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
     let mapping = MappedFile::map(file, start, length / PAGE, PROT_READ | libc::PROT_WRITE)?;
+
     // Unlike a copy, this call reports a missing page as an error.
     let remote = [RemoteIoVec { base: mapping.address + skipped, len: bytes.len() }];
     let written = process_vm_writev(nix::unistd::getpid(), &[io::IoSlice::new(bytes)], &remote)?;
@@ -129,6 +133,7 @@ extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut l
             && libc::mmap(with_exposed_provenance_mut(start), end - start, PROT_READ, flags, -1, 0)
                 != MAP_FAILED
     };
+
     if let (false, Some(Ok(previous))) = (is_handled, PREVIOUS_ACTION.get()) {
         // SAFETY: that action was installed before. The faulting instruction runs again, and
         // triggers it.

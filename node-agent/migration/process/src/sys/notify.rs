@@ -67,12 +67,14 @@ pub fn reply(
 ) -> io::Result<()> {
     #[expect(clippy::cast_possible_truncation, reason = "the flag is 1")]
     const FLAG_CONTINUE: u32 = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
+
     let (val, flags) = match reply {
         SyscallReply::Returns(value) => (value, 0),
         SyscallReply::Continue => (0, FLAG_CONTINUE),
         SyscallReply::AlreadySent => return Ok(()),
     };
     let mut response = libc::seccomp_notif_resp { id: call.id, val, error: 0, flags };
+
     // SAFETY: `response` is what this request reads, and outlives the call.
     let done = unsafe { libc::ioctl(listener.as_raw_fd(), SEND, &raw mut response) };
     if done != 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -87,6 +89,7 @@ pub fn reply_with_fd(
 ) -> io::Result<()> {
     #[expect(clippy::cast_possible_truncation, reason = "the flag is 2")]
     const FLAG_SEND: u32 = libc::SECCOMP_ADDFD_FLAG_SEND as u32;
+
     // struct seccomp_notif_addfd: notification ID, flags, source fd, new fd (any), new fd flags
     // (none).
     let words =

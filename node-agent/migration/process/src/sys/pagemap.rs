@@ -49,6 +49,7 @@ pub fn for_each_entry(
     mut each: impl FnMut(u64, u64),
 ) -> io::Result<()> {
     const ENTRIES_PER_READ: usize = 8192;
+
     let mut entries = Vec::new();
     for start in (span.start..span.end).step_by(ENTRIES_PER_READ * PAGE) {
         let pages = usize::try_from((span.end - start) / PAGE_BYTES).unwrap_or(usize::MAX);
@@ -58,6 +59,7 @@ pub fn for_each_entry(
             each(address, u64::from_ne_bytes(*entry));
         }
     }
+
     Ok(())
 }
 
@@ -174,6 +176,7 @@ impl PagemapScan {
         self.walk_end = span.start;
         self.vec = regions.as_mut_ptr().expose_provenance() as u64;
         self.vec_len = regions.len() as u64;
+
         // SAFETY: `self` is the argument this request takes, and `vec` points to `vec_len` regions;
         // both outlive the call.
         let found = unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut self) };
@@ -191,9 +194,11 @@ pub fn with_zero_page<T>(probe: impl FnOnce(u64) -> T) -> io::Result<T> {
     if page == libc::MAP_FAILED {
         return Err(io::Error::last_os_error());
     }
+
     // SAFETY: the page was mapped readable above.
     black_box(unsafe { page.cast::<u8>().read_volatile() });
     let result = probe(page.expose_provenance() as u64);
+
     // SAFETY: the page was mapped above, and nothing refers to it any more.
     let _always_succeeds = unsafe { libc::munmap(page, PAGE) };
     Ok(result)

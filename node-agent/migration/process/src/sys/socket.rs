@@ -22,6 +22,7 @@ pub fn get(
             &raw mut length,
         )
     };
+
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
@@ -38,10 +39,12 @@ pub fn set(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &[u8]) ->
 /// Opens the file that a **Unix** socket is bound to, with `O_PATH`.
 pub fn file(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     const SIOCUNIXFILE: libc::c_ulong = 0x89e0;
+
     // Other file types may interpret this ioctl number differently.
     if rustix::net::sockopt::socket_domain(socket)? != rustix::net::AddressFamily::UNIX {
         return Err(io::ErrorKind::InvalidInput.into());
     }
+
     // SAFETY: the request has no argument.
     let fd =
         nix::errno::Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), SIOCUNIXFILE, 0) })?;

@@ -119,6 +119,7 @@ impl BtfTypes {
                 _ => {}
             }
         }
+
         Some(found)
     }
 }
@@ -134,6 +135,7 @@ impl<'a> Sections<'a> {
         };
         let types = section(8)?;
         let strings = section(16)?;
+
         // Id 0 stands for `void`, and has no entry.
         let mut offsets = vec![usize::MAX];
         let mut next = 0;
@@ -141,6 +143,7 @@ impl<'a> Sections<'a> {
             offsets.push(next);
             next += TYPE_BYTES + following_bytes(word(types, next + 4)?)?;
         }
+
         Some(Self { types, strings, offsets })
     }
 
@@ -162,6 +165,7 @@ impl<'a> Sections<'a> {
                 name => drop(members.insert(name.to_vec(), start)),
             }
         }
+
         Some(members)
     }
 
@@ -224,6 +228,7 @@ mod tests {
         types.extend([0, 5 << 24 | 2, 16, x, 1, 0, 0, 2, 0]);
         types.extend([a, 4 << 24 | 1, 24, 0, 3, 64]);
         types.extend([f, 12 << 24, 1]);
+
         let types: Vec<u8> = types.iter().flat_map(|word| word.to_le_bytes()).collect();
         let [types_bytes, strings_bytes] =
             [types.len(), strings.len()].map(|bytes| u32::try_from(bytes).unwrap());

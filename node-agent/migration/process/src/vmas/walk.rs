@@ -69,6 +69,7 @@ impl VmaWalker {
             }
             mappings.push(found);
         }
+
         Ok(mappings)
     }
 }
@@ -91,6 +92,7 @@ fn program(
 ) -> [u64; 26] {
     use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, LOAD_INT, MOVE, SET, STORE};
     const STACK: u8 = 10;
+
     [
         insn(MOVE, 6, 1, 0, 0),
         insn(LOAD, 7, 6, 16, 0),

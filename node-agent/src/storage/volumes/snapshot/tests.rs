@@ -50,17 +50,21 @@ impl Group {
         })
         .unwrap();
         assert!(stream.is_empty());
+
         let read = |(index, mut target): (usize, BlockReceiver)| {
             target.finish().unwrap();
             let copy = self.path("copy", index);
             let dir = self.path("restored", index);
             fs::create_dir_all(&dir).unwrap();
             volume::mount(&copy, &dir).unwrap();
+
             let data = fs::read(dir.join("data"));
             volume::unmount(&dir).unwrap();
             fs::remove_file(copy).unwrap();
+
             data.unwrap()
         };
+
         targets.into_iter().enumerate().map(read).collect()
     }
 }
@@ -111,6 +115,7 @@ fn snapshot_is_consistent_across_volumes() {
                 count.fetch_add(1, Ordering::SeqCst);
             }
         });
+
         let snapshot = |_| {
             let before = count.load(Ordering::SeqCst);
             while count.load(Ordering::SeqCst) == before && !writer.is_finished() {
@@ -121,8 +126,10 @@ fn snapshot_is_consistent_across_volumes() {
         };
         let streams: Vec<_> = (0..3).map(snapshot).collect();
         is_done.store(true, Ordering::SeqCst);
+
         streams
     });
+
     for stream in streams {
         let counts: Vec<u64> = group
             .restore(&stream.unwrap())
@@ -171,6 +178,7 @@ fn volumes_are_thawed_when_the_agent_dies() {
     let dirs = [0, 1].map(|index| group.path("files", index));
     let mut guard = ThawGuard::start(&dirs).unwrap();
     let _frozen = dirs.each_ref().map(|dir| volume::freeze(dir).unwrap());
+
     // Closing stdin is all that the watchdog sees when the agent dies.
     drop(guard.0.stdin.take());
     assert!(guard.0.wait().unwrap().success());

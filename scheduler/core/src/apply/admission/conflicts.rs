@@ -54,8 +54,10 @@ fn port_violations(
             }
             None => continue,
         };
+
         violations.push(Violation { field, problem: format!("{problem}; choose another port") });
     }
+
     violations
 }
 
@@ -71,6 +73,7 @@ fn route_violations(state: &State, Workload { name, spec, .. }: &Workload) -> Ve
             violations.push(Violation { field: format!("spec.ingress[{i}].{field}"), problem });
         }
     }
+
     violations
 }
 

@@ -135,6 +135,7 @@ fn privileges(spec: &WorkloadSpec) -> BTreeMap<Privilege<'_>, String> {
         if container.security_context.allow_rseq {
             found.insert(Privilege::Rseq, format!("{path}.securityContext.allowRseq"));
         }
+
         for (i, mount) in
             container.host_paths.iter().enumerate().filter(|(_, mount)| !mount.read_only)
         {

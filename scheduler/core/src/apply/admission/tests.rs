@@ -172,6 +172,7 @@ fn quota_covers_pids_counted_resources_and_limits() {
         put_team(NamespaceSpec { quota, default_limits: limits, ..permissive() }),
     )
     .unwrap();
+
     run(&mut state, TENANT, apply("web.team", &json!({}))).unwrap();
     for (fields, expected) in [
         (json!({"replicas": 2}), "limits.memory would rise from 64Mi to 128Mi"),

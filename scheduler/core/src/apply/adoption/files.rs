@@ -21,6 +21,7 @@ impl<'a> Adoption<'a> {
         for one in images.values_mut() {
             one.holders.retain(|node| !self.ahead_nodes.contains(node));
         }
+
         let mut tags: BTreeMap<&str, &str> =
             self.old.images().values().map(|one| (&*one.reference, &*one.digest)).collect();
         for (node, report) in self.ahead.iter().rev() {
@@ -33,15 +34,18 @@ impl<'a> Adoption<'a> {
                     imported_ms: self.new.clock_ms,
                     charge: None,
                 };
+
                 // Only a node that lacks an image is told where to get it.
                 images
                     .entry(new.pinned())
                     .or_insert(new)
                     .holders
                     .extend(holders.is_empty().then(|| (*node).clone()));
+
                 tags.insert(reference, digest);
             }
         }
+
         let name = |(pinned, one): (String, Image)| {
             let tag = image::name(&pinned);
             let reference =
@@ -50,6 +54,7 @@ impl<'a> Adoption<'a> {
         };
         self.new.images =
             images.into_iter().filter(|(_, one)| !one.holders.is_empty()).map(name).collect();
+
         let digests = |all: &OrdMap<String, Image>| -> BTreeMap<_, _> {
             let tagged = all.values().filter(|one| !one.is_superseded());
             tagged.map(|one| (one.reference.clone(), one.digest.clone())).collect()
@@ -67,6 +72,7 @@ impl<'a> Adoption<'a> {
                 }
             }
         }
+
         for one in self.old.checkpoints().values().filter(|one| !kept.contains(&one.name)) {
             let is_gone = match one.phase {
                 CheckpointPhase::Taking => self.ahead_nodes.contains(&one.node),
@@ -80,11 +86,13 @@ impl<'a> Adoption<'a> {
                 self.new.checkpoints.remove(&one.name);
             }
         }
+
         let files = |all: &OrdMap<_, Checkpoint>| -> BTreeMap<_, _> {
             all.values()
                 .filter_map(|one| Some((one.name.clone(), one.file.clone()?.digest)))
                 .collect()
         };
+
         self.describe(
             Change::Checkpoint,
             &files(self.old.checkpoints()),
@@ -103,12 +111,14 @@ impl<'a> Adoption<'a> {
             .checkpoints
             .get(&assigned.checkpoint)
             .filter(|known| known.file.as_ref().is_some_and(|own| own.digest == file.digest));
+
         // A user's checkpoint is never pruned.
         let new = || Checkpoint {
             reason: CheckpointOrigin::User,
             ..checkpoint_of_file(&assigned.checkpoint, assigned.subject.clone(), node, file)
         };
         let mut checkpoint = known.cloned().unwrap_or_else(new);
+
         // A node that lacks the file says so when it connects.
         checkpoint.holders.insert(node.clone());
         self.new.checkpoints.insert(checkpoint.name.clone(), checkpoint);

@@ -35,6 +35,7 @@ impl<'a> Adoption<'a> {
             let (usable, conflicting): (Vec<_>, Vec<_>) =
                 self.claims_in(node, report).partition(is_usable);
             all.extend(usable);
+
             for Claim { node, task } in conflicting {
                 let change = format!(
                     "will be stopped on {node}: the cluster has another revision {}",
@@ -43,6 +44,7 @@ impl<'a> Adoption<'a> {
                 self.note(&Change::Task(task.task.clone()), change);
             }
         }
+
         let mut claims = Claims::new();
         for claim in
             all.iter().filter(|claim| self.is_plausible(claim) && !self.is_outranked_by_log(claim))
@@ -52,6 +54,7 @@ impl<'a> Adoption<'a> {
                 *best = *claim;
             }
         }
+
         // A node that was cut off may still have a deleted task whose IP was reused. The newer
         // report comes first.
         let mut ips: BTreeSet<_> = self
@@ -61,6 +64,7 @@ impl<'a> Adoption<'a> {
             .map(|node| node.overlay_ip)
             .chain(self.ips_in_use(&claims))
             .collect();
+
         let mut winners = Claims::new();
         for claim in all {
             let Some((id, best)) = claims.remove_entry(&claim.task.task) else { continue };
@@ -72,6 +76,7 @@ impl<'a> Adoption<'a> {
                 self.note(&Change::Task(id.clone()), change);
             }
         }
+
         winners
     }
 
@@ -91,6 +96,7 @@ impl<'a> Adoption<'a> {
             };
             Some(Claim { node: &sent.peer, task })
         };
+
         let sent = committed(report)
             .filter(|m| m.side == Side::Source && m.phase == MigrationPhase::Committed);
         report
@@ -140,15 +146,18 @@ impl<'a> Adoption<'a> {
             if !is_claimed && !self.has_left(task) && !ips.contains(&task.ip) {
                 continue;
             }
+
             self.new.tasks.remove(&task.id);
             if !ips.contains(&task.ip) {
                 self.new.addresses.release(task.ip);
             }
+
             if !is_claimed {
                 self.new.grants.retire(&task.id);
                 self.note(&Change::Task(task.id.clone()), "no longer on any node");
             }
         }
+
         for claim in claims.values() {
             self.adopt_task(*claim);
         }
@@ -173,17 +182,20 @@ impl<'a> Adoption<'a> {
             Some(_) => self.note(&Change::Task(id.clone()), format!("was placed on {node} again")),
             None => self.note(&Change::Task(id.clone()), format!("new, on {node}")),
         }
+
         if assigned.desired == DesiredState::Stop
             && same.is_none_or(|old| old.desired == DesiredState::Run)
         {
             self.note(&Change::Task(id.clone()), "was being stopped");
         }
+
         if self.has_missed_outcome(node, id) {
             self.note(
                 &Change::Task(id.clone()),
                 format!("{node} missed the end of its migration, so this copy may be outdated"),
             );
         }
+
         let task = Task {
             id: id.clone(),
             revision: assigned.revision,
@@ -207,6 +219,7 @@ impl<'a> Adoption<'a> {
             nominated_node: None,
         };
         self.new.grants.assign(id, assigned.epoch, assigned.on_node_loss, assigned.lease_ms);
+
         self.new.tasks.insert(id.clone(), task.into());
     }
 
@@ -231,6 +244,7 @@ impl<'a> Adoption<'a> {
             self.ahead_nodes.contains(&m.source) || self.ahead_nodes.contains(&m.target)
         };
         let open = self.old.migrations().values().filter(|m| !m.phase.is_final());
+
         for mut migration in open.filter(is_outdated).cloned().collect::<Vec<_>>() {
             migration.advance(MigrationPhase::Cleaned, now_ms);
             if let Some(task) = self.new.tasks.get_mut(&migration.task).map(Arc::make_mut) {
@@ -238,6 +252,7 @@ impl<'a> Adoption<'a> {
             }
             self.new.migrations.put(migration);
         }
+
         // The newest report is applied last.
         for (node, report) in self.ahead.clone().into_iter().rev() {
             for assigned in committed(report) {
@@ -255,11 +270,13 @@ impl<'a> Adoption<'a> {
         };
         let task =
             self.new.tasks.get_mut(&assigned.task.task).map(Arc::make_mut).filter(is_current);
+
         let Some(task) =
             task.filter(|_| id.0 <= COUNTER_MAX && self.new.nodes.contains_key(source))
         else {
             return;
         };
+
         task.migration = Some(id).filter(|_| phase == MigrationPhase::Committed);
         self.new.migrations.reopen(Migration {
             id,

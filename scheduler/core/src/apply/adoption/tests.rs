@@ -44,6 +44,7 @@ fn submit(state: &mut State, op: Op) {
         for step in plan(state, state.clock_ms(), &PlannerConfig::default()).steps {
             drop(run(state, step.op));
         }
+
         for task in state.tasks().clone().values() {
             let Some(node) = task.node.clone() else { continue };
             let phase = if task.desired == DesiredState::Run {
@@ -57,6 +58,7 @@ fn submit(state: &mut State, op: Op) {
                 .unwrap();
         }
     }
+
     let index = state.applied();
     let leadership = state.identity().generation();
     state.identity_mut().record(leadership, index);
@@ -83,12 +85,15 @@ fn reports(state: &State) -> Reports {
             .on_node(&node.name)
             .map(|volume| (volume.dir.clone(), stored))
             .collect();
+
         let mut assignment = crate::assignment(state, &node.name);
         for image in assignment.images.values_mut() {
             image.holders.clear();
         }
+
         (node.name.clone(), HeldNode { info: node.info.clone(), assignment, volumes })
     };
+
     state.nodes().values().map(report).collect()
 }
 
@@ -124,6 +129,7 @@ fn nodes_get_the_assignments_that_they_have() {
     let mut live = start();
     apply(&mut live, "web", 1, json!({}));
     apply(&mut live, "old", 1, json!({}));
+
     let mut backup = live.clone();
     join(&mut live, 3);
     apply(&mut live, "web", 3, json!({}));
@@ -137,6 +143,7 @@ fn nodes_get_the_assignments_that_they_have() {
         resume(&mut backup.clone(), some),
         Err(Refusal::NodesMissing { nodes: "node-2".into() })
     );
+
     let differences = resume(&mut backup, reports(&live)).unwrap();
     for expected in [
         "node/node-3: new",
@@ -147,6 +154,7 @@ fn nodes_get_the_assignments_that_they_have() {
     ] {
         assert!(differences.contains(expected), "{expected:?} is missing in:\n{differences}");
     }
+
     for name in live.nodes().keys() {
         let essence = |state| {
             let Assignment { mut tasks, workloads, node, .. } = crate::assignment(state, name);
@@ -157,6 +165,7 @@ fn nodes_get_the_assignments_that_they_have() {
         };
         assert_eq!(essence(&backup), essence(&live), "{name}");
     }
+
     assert_eq!(
         backup.workload(&"db".parse().unwrap()).unwrap().spec,
         live.workload(&"db".parse().unwrap()).unwrap().spec
@@ -206,6 +215,7 @@ fn lost_secret_is_named() {
         [("password".into(), SealedValue { fingerprint: 5, ..SealedValue::default() })].into();
     let mode = PutMode::Replace;
     let deferred = Default::default();
+
     let project = String::new();
     submit(
         &mut live,
@@ -217,12 +227,14 @@ fn lost_secret_is_named() {
             project,
         }),
     );
+
     apply(
         &mut live,
         "web",
         1,
         json!({"env": [{"name": "P", "value": "", "source": {"id": id, "key": "password"}}]}),
     );
+
     let differences = resume(&mut backup, reports(&live)).unwrap();
     assert!(
         differences.contains("secret/shop: the value that web runs with is lost"),
@@ -239,6 +251,7 @@ fn implausible_claims_are_not_adopted() {
     let mut live = start();
     let backup = live.clone();
     apply(&mut live, "web", 1, json!({}));
+
     let lies: [fn(&mut Assignment); 4] = [
         |one| one.tasks.values_mut().for_each(|task| task.epoch = Epoch(u64::MAX)),
         |one| one.tasks.values_mut().for_each(|task| task.ip = [192, 0, 2, 1].into()),
@@ -251,6 +264,7 @@ fn implausible_claims_are_not_adopted() {
                 .for_each(|workload| std::sync::Arc::make_mut(workload).spec.replicas = u32::MAX)
         },
     ];
+
     for (number, lie) in lies.iter().enumerate() {
         let mut restored = backup.clone();
         let mut reports = reports(&live);
@@ -272,12 +286,15 @@ fn slot_of_a_missing_node_does_not_start_empty() {
         2,
         json!({"volumes": [{"name": "data", "mountPath": "/data", "replicas": 2}]}),
     );
+
     let lost = live.volumes().on_node(&node(2)).next().unwrap();
     let mut reports = reports(&live);
     reports.remove(&node(2));
     resume_with(&mut backup, reports, true).unwrap();
+
     let adopted = backup.volume(&lost.id).unwrap();
     assert!(adopted.used && adopted.dir == adopted.dir.for_missing());
+
     // Deleting the node would discard a replica that seems empty. As a found volume, it stays.
     assert!(lost.replica.is_some() && adopted.replica.is_none());
 }
@@ -289,9 +306,11 @@ fn volume_whose_task_may_be_on_a_missing_node_is_not_reused() {
     let mut backup = live.clone();
     let volume = live.volumes().records().values().next().unwrap().clone();
     apply(&mut live, "db", 0, with_volume());
+
     let mut reports = reports(&live);
     reports.retain(|node, _| *node == volume.node);
     resume_with(&mut backup, reports, true).unwrap();
+
     assert_eq!(backup.volume(&volume.id).unwrap().dir, volume.dir.for_missing());
 }
 
@@ -303,9 +322,11 @@ fn old_deletion_keeps_the_volumes_of_a_later_workload() {
     let delete = Op::DeleteWorkload { name: "db".parse().unwrap(), volumes: true };
     run(&mut backup, delete.clone()).unwrap();
     submit(&mut live, delete);
+
     for replicas in [1, 0] {
         apply(&mut live, "db", replicas, with_volume());
     }
+
     resume(&mut backup, reports(&live)).unwrap();
     submit(&mut backup, Op::TakeSnapshot);
     assert!(backup.workloads().is_empty() && backup.volumes().records().len() == 1);
@@ -337,16 +358,19 @@ fn late_node_keeps_no_revision_whose_number_was_reused() {
     apply(&mut live, "web", 1, json!({}));
     let mut resumed = live.clone();
     resume(&mut resumed, reports(&live)).unwrap();
+
     for (state, args) in [(&mut resumed, "new"), (&mut live, "lost")] {
         apply(state, "web", 1, json!({"args": [args]}));
         for _ in 0..3 {
             submit(state, Op::TakeSnapshot);
         }
     }
+
     let web = "web".parse().unwrap();
     let before = resumed.workload(&web).unwrap().spec.template.clone();
     let differences = resume(&mut resumed, reports(&live)).unwrap();
     assert!(differences.contains("the cluster has another revision 2"), "{differences}");
+
     assert_eq!(resumed.workload(&web).unwrap().spec.template, before);
 }
 
@@ -355,12 +379,14 @@ fn node_cannot_make_itself_a_replica() {
     let mut live = start();
     let mut backup = live.clone();
     apply(&mut live, "db", 1, with_volume());
+
     let volume = live.volumes().records().values().next().unwrap();
     let mut reports = reports(&live);
     let keep = VolumeAction::Keep { from: volume.node.clone(), size_bytes: 1 };
     let liar = reports.iter_mut().find(|(node, _)| **node != volume.node).unwrap().1;
     liar.assignment.volumes.insert(volume.dir.for_replica(1), keep);
     resume(&mut backup, reports).unwrap();
+
     assert_eq!(backup.volume(&volume.id).unwrap().replica, None);
 }
 
@@ -387,6 +413,7 @@ fn confirmation_is_for_the_reports_that_were_shown() {
     let mut state = start();
     let mut reports = reports(&state);
     record(&mut state, reports.clone());
+
     let etag = Some(state.identity().hold().unwrap().etag);
     let report = reports.get_mut(&node(1)).unwrap();
     let replaced = (0..10).filter(|_| {

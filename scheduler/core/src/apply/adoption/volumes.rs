@@ -35,6 +35,7 @@ impl<'a> Adoption<'a> {
             !id.is_detached()
                 && claims.get(&id.task).is_some_and(|claim| claim.task.template.has_volumes())
         };
+
         for volume in self
             .old
             .volumes()
@@ -44,9 +45,11 @@ impl<'a> Adoption<'a> {
         {
             self.new.volumes.records.remove(&volume.id);
         }
+
         for claim in claims.values() {
             self.adopt_volumes_of(*claim);
         }
+
         if !self.ahead.is_empty() {
             let is_complete = self.old.missing_nodes().is_empty();
             let all = self.candidates();
@@ -60,11 +63,14 @@ impl<'a> Adoption<'a> {
                     (true, None) => {}
                 }
             }
+
             if !is_complete {
                 self.guard_empty_slots(claims);
             }
+
             self.keep_groups_together();
         }
+
         self.adopt_replicas();
     }
 
@@ -74,10 +80,12 @@ impl<'a> Adoption<'a> {
             .workloads
             .get(&task.task.workload)
             .and_then(|one| one.labels.get(PROJECT_LABEL));
+
         for assigned in &task.volumes {
             let Ok(id) = format!("{}/{}", task.task, assigned.name).parse::<VolumeId>() else {
                 continue;
             };
+
             let mut volume = self.moved(
                 &id,
                 Candidate { node, dir: &assigned.dir, size_bytes: assigned.size_bytes },
@@ -121,6 +129,7 @@ impl<'a> Adoption<'a> {
             .chain(records().flat_map(|volume| &volume.bases).map(|base| &base.dir))
             .collect();
         let mut all = BTreeMap::new();
+
         for (node, report) in reports.filter(|(node, _)| self.new.nodes.contains_key(*node)) {
             let is_logged = |dir| {
                 copies.contains(dir) || self.old.volumes().discarded_on(node).any(|one| one == dir)
@@ -133,6 +142,7 @@ impl<'a> Adoption<'a> {
                 }
             }
         }
+
         all
     }
 
@@ -149,6 +159,7 @@ impl<'a> Adoption<'a> {
             detached.into_iter().chain(attached).map(|one| (one.dir.lineage(), &one.id)).collect();
         let mut volumes: BTreeMap<_, Vec<_>> =
             records.keys().map(|id| (id.clone(), Vec::new())).collect();
+
         for candidate in all.values().filter(|one| !listed.contains(one.dir)) {
             if let Some(id) = owners
                 .get(candidate.dir.lineage())
@@ -158,6 +169,7 @@ impl<'a> Adoption<'a> {
                 volumes.entry(id).or_default().push(*candidate);
             }
         }
+
         volumes
     }
 
@@ -173,12 +185,14 @@ impl<'a> Adoption<'a> {
         let known = self.new.volumes.records.get(&id).cloned();
         let is_there =
             |one: &Volume| all.contains_key(&one.dir) || !self.reports.contains_key(&one.node);
+
         // The task of a node that isn't ahead still uses the copy that the log lists.
         let is_in_use = |one: &Volume| {
             self.reports.get(&one.node).is_some_and(|report| is_mounted(report, &one.dir))
         };
         let has_task_left =
             !id.is_detached() && self.old.task(&id.task).is_some_and(|task| self.has_left(task));
+
         let (volume, change) = match (known, others) {
             (Some(known), _) if is_in_use(&known) && self.new.tasks.contains_key(&id.task) => {
                 return;
@@ -206,6 +220,7 @@ impl<'a> Adoption<'a> {
             (None, []) => return,
         };
         self.note(&Change::Volume(id.clone()), change);
+
         self.new.volumes.records.insert(id, volume);
     }
 
@@ -243,6 +258,7 @@ impl<'a> Adoption<'a> {
                     .template
                     .volumes()
                     .filter(|_| self.new.volumes.of_slot(&task).next().is_none());
+
                 for mount in mounts.collect::<Vec<_>>() {
                     let id = VolumeId { task: task.clone(), name: mount.name.clone() };
                     let now_ms = self.new.clock_ms;
@@ -253,10 +269,12 @@ impl<'a> Adoption<'a> {
                         mount.size.0,
                         now_ms,
                     );
+
                     self.note(
                         &Change::Volume(id.clone()),
                         "may be on a missing node; attach a found volume, or delete it",
                     );
+
                     self.new.volumes.records.insert(id, missing(volume));
                 }
             }
@@ -293,9 +311,11 @@ impl<'a> Adoption<'a> {
             | None => volume.replica.as_ref().map(|one| (&one.node, &one.dir))?,
         };
         let is_kept = matches!(action(node, dir), Some(VolumeAction::Keep { from, .. }) if *from == volume.node);
+
         let is_usable = !volume.id.is_detached()
             && volume.dir != volume.dir.for_missing()
             && *node != volume.node;
+
         // One that the log doesn't know counts as empty until its next snapshot. Lost entries may
         // have let a task write.
         let at_ms = volume

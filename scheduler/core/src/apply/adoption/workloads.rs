@@ -31,6 +31,7 @@ impl<'a> Adoption<'a> {
                 .or_default()
                 .insert(task.revision, task.template.clone());
         }
+
         let mut settings = self.newest_settings();
         for (name, templates) in running {
             match check(name, settings.remove(name), &templates) {
@@ -44,6 +45,7 @@ impl<'a> Adoption<'a> {
                 }
             }
         }
+
         claims
     }
 
@@ -57,17 +59,20 @@ impl<'a> Adoption<'a> {
         let known = old.filter(|old| old.created_ms == settings.created_ms);
         let latest = running.keys().copied().max().unwrap_or_default();
         let mut templates = self.new.templates.get(name).cloned().unwrap_or_default();
+
         // A revision that has reached no node is lost.
         let is_known = known.is_some() && templates.contains_key(&settings.revision);
         let revision = if is_known { latest.max(settings.revision) } else { latest };
         let is_updating = running.keys().any(|other| *other != revision);
         templates.extend(running.clone());
+
         let Some(pinned) = templates.get(&revision) else { return };
         let same = known.filter(|old| {
             old.revision == revision && self.old.template(name, revision) == Some(pinned)
         });
         let template = same.map_or_else(|| unpinned(pinned), |old| old.spec.template.clone());
         let now_ms = self.new.clock_ms;
+
         let mut workload = Workload {
             name: name.clone(),
             labels: settings.labels.clone(),
@@ -89,6 +94,7 @@ impl<'a> Adoption<'a> {
         };
         workload.revisions.retain(|other, _| *other <= revision);
         workload.runs.extend(settings.run.clone().map(|run| (revision, run)));
+
         // A job's next run has reached no node. Going on with the earlier one would repeat its
         // finished tasks.
         if let Some(run) = workload.runs.get_mut(&revision).filter(|_| revision < settings.revision)
@@ -99,12 +105,15 @@ impl<'a> Adoption<'a> {
                 "its latest run is lost; restart or apply it again",
             );
         }
+
         if old != Some(&workload) {
             workload.etag = self.new.applied.to_string();
         }
+
         self.describe_workload(known, &workload, &running);
         self.ensure_namespace(name.namespace());
         self.new.templates.insert(name.clone(), templates);
+
         self.new.workloads.insert(name.clone(), workload.into());
     }
 
@@ -160,14 +169,17 @@ impl<'a> Adoption<'a> {
             Some(fields) if fields.is_empty() => {}
             Some(fields) => self.note(&object, format!("changed: {}", fields.join(", "))),
         }
+
         for (revision, template) in running {
             if self.old.template(&new.name, *revision) != Some(template) {
                 self.note(&object, format!("revision {revision} has {}", summary(template)));
             }
         }
+
         if new.deleting && old.is_none_or(|old| !old.deleting) {
             self.note(&object, "was being deleted; its tasks will be stopped");
         }
+
         if new.rollout.is_some_and(|rollout| rollout.paused)
             && old.is_none_or(|old| old.rollout != new.rollout)
         {
@@ -179,6 +191,7 @@ impl<'a> Adoption<'a> {
                 ),
             );
         }
+
         if let Some(request) = &new.spec.floating_ip
             && let Err(why) = crate::floating_ips::candidates(self.old, &new.name, request)
         {
@@ -187,11 +200,13 @@ impl<'a> Adoption<'a> {
                 format!("its IpPool is lost; apply the pool again before a task restarts ({why})"),
             );
         }
+
         for source in running.values().flat_map(|template| template.sources()) {
             let stored = self
                 .old
                 .secret(&source.id)
                 .and_then(|secret| source.fingerprint(secret.version(source)?));
+
             // The leader writes the ingress's routes again.
             if stored != source.pin && source.id.name != dray_model::ingress::ROUTES_SECRET {
                 let change = format!(
@@ -208,6 +223,7 @@ impl<'a> Adoption<'a> {
         if self.ahead.is_empty() {
             return;
         }
+
         let placed = |task: &Arc<Task>| task.node.as_ref().map(|_| task.id.workload.clone());
         let running: BTreeSet<WorkloadName> = self.new.tasks.values().filter_map(placed).collect();
         let gone: BTreeSet<WorkloadName> =
@@ -217,6 +233,7 @@ impl<'a> Adoption<'a> {
             .filter_map(|name| self.new.workloads.get(name))
             .flat_map(|one| published(one));
         let ports: BTreeSet<_> = in_use.collect();
+
         for mut workload in
             self.new.workloads.values().map(|one| Workload::clone(one)).collect::<Vec<_>>()
         {
@@ -228,10 +245,12 @@ impl<'a> Adoption<'a> {
                     format!("no longer on any node: {change}"),
                 );
             }
+
             // The runs that were due since the log's last entry may have happened.
             if workload.spec.cron.is_some() {
                 workload.scheduled_ms = self.new.clock_ms;
             }
+
             // The name may have been reused since.
             workload.discards_volumes = false;
             // A later revision would get such a template instead of its own.
@@ -242,8 +261,10 @@ impl<'a> Adoption<'a> {
                     *revision <= workload.revision || used.contains(revision)
                 });
             }
+
             self.new.workloads.insert(workload.name.clone(), workload.into());
         }
+
         for (id, claim) in
             claims.iter().filter(|(_, claim)| claim.task.desired == DesiredState::Run)
         {
@@ -273,12 +294,14 @@ fn check(
             &settings.labels,
             &settings.spec.with_template(unpinned(template)),
         );
+
         // The settings need not fit an older revision's template.
         if let Some(violation) = found.iter().find(|one| age == 0 || one.field.contains("template"))
         {
             return Err(format!("{}: {}", violation.field, violation.problem));
         }
     }
+
     Ok(settings)
 }
 

@@ -22,6 +22,7 @@ fn change(state: &mut State, change: TrustChange) -> Result<Reply, Refusal> {
 /// `for-a`.
 fn with_tokens() -> State {
     use JoinTokenKind::{Node, Reusable, Scheduler};
+
     let mut state = State::new("10.88.0.0/16".parse().unwrap());
     let kinds =
         [("node", Node), ("node-2", Node), ("scheduler", Scheduler), ("scheduler-2", Scheduler)];
@@ -33,6 +34,7 @@ fn with_tokens() -> State {
             JoinToken { hash: String::new(), kind, node, labels, expires_ms, used_by: None };
         change(&mut state, TrustChange::CreateToken { id: id.into(), token }).unwrap();
     }
+
     state
 }
 
@@ -75,12 +77,14 @@ fn single_use_token_admits_one_key() {
     let state = &mut with_tokens();
     join(state, "node", "a", "one").unwrap();
     join(state, "node", "a", "one").unwrap();
+
     for (node, key) in [("a", "two"), ("b", "one"), ("b", "two")] {
         assert_eq!(
             join(state, "node", node, key),
             Err(TrustError::TokenUsed { node: name("a") }.into())
         );
     }
+
     assert_eq!(join(state, "foreign", "b", "two"), Err(TrustError::UnknownToken.into()));
     wait(state, 3_600_000);
     assert_eq!(join(state, "node-2", "b", "two"), Err(TrustError::UnknownToken.into()));
@@ -127,12 +131,14 @@ fn only_a_token_for_its_name_replaces_a_node_and_only_a_lost_one() {
         Err(TrustError::NameInUse { node: name("a") }.into())
     );
     lose(state);
+
     for token in ["reusable", "node"] {
         assert_eq!(
             join(state, token, "a", "new"),
             Err(TrustError::NameKnown { node: name("a") }.into())
         );
     }
+
     assert_eq!(
         join(state, "for-a", "b", "new"),
         Err(TrustError::OtherName { node: name("a") }.into())
@@ -142,6 +148,7 @@ fn only_a_token_for_its_name_replaces_a_node_and_only_a_lost_one() {
         attach(state, "old", &honest()),
         Err(TrustError::Revoked { node: name("a") }.into())
     );
+
     attach(state, "new", &node_info(2, 2048)).unwrap();
 }
 
@@ -166,6 +173,7 @@ fn wireguard_key_belongs_to_one_node() {
         )
         .is_ok()
     };
+
     assert_eq!([register(1), register(2), register(1)], [true, false, true]);
 }
 
@@ -200,12 +208,14 @@ fn new_address_needs_approval_even_after_a_deletion() {
     run(state, Op::DeleteNode { node: name("a"), force: false }).unwrap();
     run(state, Op::RemoveNode { node: name("a") }).unwrap();
     assert!(!state.trust().is_enrolled(&name("a"), "key"));
+
     let moved = node_info(2, 1024);
     assert!(matches!(
         attach(state, "key", &moved),
         Err(Refusal::Trust(TrustError::NotApproved { .. }))
     ));
     approve(state, &moved).unwrap();
+
     assert_eq!(attach(state, "key", &moved), Ok(moved));
 }
 
@@ -216,12 +226,14 @@ fn revocation_outlasts_the_certificate() {
     join(state, "reusable", "b", "b").unwrap();
     join(state, "reusable", "c", "c").unwrap();
     change(state, TrustChange::Revoke { node: name("a") }).unwrap();
+
     for token in ["node", "node-2"] {
         assert_eq!(
             join(state, token, "a", "key"),
             Err(TrustError::Revoked { node: name("a") }.into())
         );
     }
+
     for (node, revoked) in [("b", ["b", "key"]), ("c", ["b", "c"])] {
         wait(state, CERTIFICATE_LIFETIME_MAX_MS * 3 / 2);
         change(state, TrustChange::Revoke { node: name(node) }).unwrap();

@@ -25,6 +25,7 @@ impl WorkloadView<'_> {
         if workload.spec.kind.is_job() {
             return failed_run(workload).or_else(|| self.suspended_task());
         }
+
         let stopped = paused_rollout(workload)
             .or_else(|| self.suspended_task())
             .or_else(|| self.exited_task());
@@ -32,6 +33,7 @@ impl WorkloadView<'_> {
         if workload.rollout.is_some() {
             return stopped;
         }
+
         stopped
             .or_else(|| self.crash_loop())
             .or_else(|| self.start_failure())
@@ -77,6 +79,7 @@ impl WorkloadView<'_> {
             task.observed.phase == TaskPhase::Failed
                 && self.unchanged_for(task) >= TASK_START_TIMEOUT
         })?;
+
         Some(Condition::failed(
             READY,
             "StartFailed",
@@ -97,11 +100,13 @@ impl WorkloadView<'_> {
         {
             return None;
         }
+
         let stuck =
             self.tasks.iter().find(|task| !task.observed.is_ready() && task.restore.is_none())?;
         if self.state.is_waiting(stuck) && pending_reason(self.state, stuck).is_none() {
             return None;
         }
+
         let within = humantime::format_duration(deadline);
         let message =
             format!("{}; not ready within {within} (`update.progressDeadline`)", self.progress());
@@ -135,6 +140,7 @@ fn paused_rollout(workload: &Workload) -> Option<Condition> {
             format!("the rollout is paused; run {resume}"),
         ));
     };
+
     let undo = format!("`clusterctl rollout undo {name:#}` to roll back");
     let message =
         format!("revision {revision} failed; the rollout is halted. Run {undo}, or {resume}{why}");

@@ -29,6 +29,7 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
     let node: dray_model::NodeName = "node-1".parse().unwrap();
     let reference = "web:1".into();
     let digest = "sha256:a".into();
+
     run(
         &mut state,
         Op::ImportImage(ImportedImage {
@@ -40,12 +41,14 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
         }),
     )
     .unwrap();
+
     let containers = serde_json::json!([{"name": "main", "image": "web:1"}]);
     let template = serde_json::json!({"containers": containers, "terminationGracePeriod": "1s"});
     let spec = serde_json::json!({"kind": "service", "replicas": 3, "template": template});
     let spec = Box::new(serde_json::from_value::<WorkloadSpec>(spec).unwrap().with_defaults());
     run(&mut state, Op::ApplyWorkload { name: name(), labels: [].into(), spec }).unwrap();
     run(&mut state, Op::RestartWorkload { name: name() }).unwrap();
+
     for (slot, &(revision, phase)) in (0..).zip(tasks) {
         run(&mut state, Op::CreateTask { workload: name(), slot }).unwrap();
         state.edit_task(&id(slot), |task| {
@@ -55,6 +58,7 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
             task.observed.last_exit = Some(EXIT);
         });
     }
+
     run(&mut state, Op::ScaleWorkload { name: name(), replicas: 2 }).unwrap();
     state
 }
@@ -143,12 +147,14 @@ fn crash_loop_fails_outside_of_a_rollout() {
             ready: false,
             last_exit: Some(EXIT),
         };
+
         state.edit_task(&id(0), |task| {
             task.observed.restarts = restarts;
             task.observed.unready = true;
             task.observed.containers = vec![sidecar];
         });
         edit_workload(&mut state, |workload| workload.rollout = rollout);
+
         check(&state, 0, expected);
     }
 }

@@ -57,11 +57,13 @@ impl Bench {
                 if args.key("elected").is_some() {
                     self.measured.balancer = Some(Balancer::new(self.now_ms));
                 }
+
                 let ops = self.measured.balancer.get_or_insert(Balancer::new(0)).round(
                     &self.state,
                     &loads,
                     self.now_ms,
                 );
+
                 return ops
                     .into_iter()
                     .map(|op| (show::op(&op), self.apply(None, op).unwrap()).0)
@@ -78,6 +80,7 @@ impl Bench {
                     .map(|one| format!("moving {}: {}", one.task, one.reason));
                 let message: Vec<_> =
                     moving.chain(plan.blocked.iter().map(show::blocked_task)).collect();
+
                 return [
                     self.apply_and_show(Op::Rebalance { trigger, chosen: plan.migrations }),
                     message,
@@ -97,6 +100,7 @@ impl Bench {
                 return all.iter().map(|(topic, text)| format!("{topic}: {text}")).collect();
             }
         }
+
         Vec::new()
     }
 
@@ -116,6 +120,7 @@ impl Bench {
                 metrics.record(&self.state, node, (report, Default::default()), self.now_ms);
             }
         }
+
         self.config.loads = metrics.loads(&self.state, self.now_ms).into();
     }
 
@@ -176,6 +181,7 @@ pub(super) fn with_rules(mut spec: WorkloadSpec, args: &ScriptArgs<'_>) -> Workl
     template.counted_resources = gpus(args);
     spec.priority = args.key("priority").map_or(0, |number| number.parse().unwrap());
     spec.migration.automatic = args.key("automatic").is_none();
+
     let target = args.key("target").unwrap_or("500m");
     spec.autoscaling =
         args.key("autoscale").and_then(|range| range.split_once('-')).map(|(min, max)| {
@@ -184,5 +190,6 @@ pub(super) fn with_rules(mut spec: WorkloadSpec, args: &ScriptArgs<'_>) -> Workl
             ))
             .unwrap()
         });
+
     spec
 }

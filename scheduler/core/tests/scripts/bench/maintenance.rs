@@ -26,6 +26,7 @@ impl Bench {
                 dray_scheduler_core::maintenance::shutdown_progress(&self.state, node)
             )];
         }
+
         let change = match (args.at(0), args.positional.get(1).copied()) {
             ("tick", answer) => self.tick(answer),
             (_, Some("start")) => Some(MaintenanceChange::Start {
@@ -39,6 +40,7 @@ impl Bench {
         let mut printed = change
             .map(|change| show::result(&self.apply(None, Op::Maintain(change))))
             .unwrap_or_default();
+
         printed.extend(self.state.maintenance().map(|now| {
             let node =
                 now.current().map(|node| format!(" {node} {:?}", now.step)).unwrap_or_default();
@@ -49,6 +51,7 @@ impl Bench {
                 .trim_end_matches(": ")
                 .to_owned()
         }));
+
         printed
     }
 
@@ -58,6 +61,7 @@ impl Bench {
             "busy" => AgentAnswer::Busy("busy".into()),
             _ => AgentAnswer::Failed("exit 1".into()),
         });
+
         let running =
             self.state.maintenance().filter(|now| now.phase == MaintenancePhase::Running)?;
         match decide(

@@ -60,6 +60,7 @@ fn measure_large_cluster(report: &mut BenchReport) -> Result<()> {
             &time_dry_runs(channel.clone()).await?,
             &[],
         );
+
         for page_size in PAGE_SIZES {
             let mut took = Vec::new();
             for _ in 0..LISTS {
@@ -67,6 +68,7 @@ fn measure_large_cluster(report: &mut BenchReport) -> Result<()> {
             }
             report.add_median(&format!("api.list.{TASKS}.pages_of_{page_size}"), "ms", &took);
         }
+
         Ok(())
     })
 }
@@ -81,6 +83,7 @@ fn as_client(
     let addresses =
         (1..=layout.schedulers).map(|number| Member::scheduler(number).listen().to_string());
     let schedulers = Servers::new(&layout.dir.join("admin"), addresses.collect())?;
+
     let run = || {
         enter_netns(&layout.netns(Member { role: Role::Client, number: 1 }))?;
         tokio::runtime::Builder::new_current_thread()
@@ -100,6 +103,7 @@ async fn time_dry_runs(channel: Channel) -> Result<Vec<f64>> {
             wire::ApplyWorkloadRequest { validate_only: true, ..apply_request("dry", 1, version) };
         took.push(timed(async { Ok(client.apply_workload(request).await?) }).await?);
     }
+
     // The first call also connects.
     Ok(took.split_off(1))
 }
@@ -116,6 +120,7 @@ async fn list_tasks(channel: Channel, page_size: u32) -> Result<()> {
         for name in page.items.into_iter().map(|task| task.metadata.unwrap_or_default().name) {
             ensure!(names.insert(name.clone()), "task {name} was listed twice");
         }
+
         page_token = page.next_page_token;
         if page_token.is_empty() {
             ensure!(names.len() == TASKS as usize, "listed {} of {TASKS} tasks", names.len());

@@ -41,6 +41,7 @@ impl EngineBaselines {
                 Vec::new()
             }
         };
+
         EngineBaselines { podman: work("podman", podman(count)), runc: work("runc", runc(count)) }
     }
 
@@ -71,6 +72,7 @@ impl Engine {
                 dir.path().join(place).to_string_lossy().into_owned(),
             ]);
         }
+
         dray_e2e::load::build_rootfs("dray-load", &dir.path().join("rootfs"))?;
         Ok(Engine { dir, command: argv, remove: remove.to_vec() })
     }
@@ -101,6 +103,7 @@ impl Engine {
         let status = status.with_context(|| self.command[0].clone())?;
         let log = std::fs::read_to_string(&log).unwrap_or_default();
         ensure!(status.success(), "{} {} failed: {}", self.command[0], arguments[0], log.trim());
+
         Ok(())
     }
 }
@@ -126,6 +129,7 @@ fn timed(steps: &[&dyn Fn() -> Result<()>]) -> Result<f64> {
         step()?;
         took += started.elapsed();
     }
+
     // The application responds only once its memory is restored.
     std::thread::sleep(Duration::from_millis(300));
     Ok(took.as_secs_f64() * 1e3)
@@ -144,14 +148,17 @@ fn podman(count: u32) -> Result<Vec<f64>> {
         Command::new("tar").args(["-cf", &archive, "-C", &engine.path("rootfs"), "."]).status()?;
     ensure!(tar.success(), "tar: {tar}");
     engine.run(&["import", &archive, "localhost/load:1"])?;
+
     let begin = ["run", "--detach", "--name", NAME, "--network", "none", "localhost/load:1"];
     engine.run(&[&begin[..2], &ULIMIT_FLAGS, &begin[2..], &LOAD_COMMAND].concat())?;
     std::thread::sleep(Duration::from_secs(1));
+
     let save = || {
         let checkpoint =
             ["container", "checkpoint", "--tcp-established", "--compress", "none", "--export"];
         engine.run(&[&checkpoint[..], &[&export, NAME]].concat())
     };
+
     let load = || engine.run(&["container", "restore", "--tcp-established", "--import", &export]);
     let mut work = Vec::new();
     for _ in 0..count {
@@ -159,6 +166,7 @@ fn podman(count: u32) -> Result<Vec<f64>> {
         engine.run(&remove)?;
         work.push(saved + timed(&[&load])?);
     }
+
     Ok(work)
 }
 
@@ -166,6 +174,7 @@ fn runc(count: u32) -> Result<Vec<f64>> {
     let engine = Engine::new(&["runc"], &["--root"], &["delete", "--force", NAME])?;
     engine.run(&["spec"])?;
     write_config(&engine.dir.path().join("config.json"))?;
+
     // CRIU can't checkpoint a container whose stdout is a host file.
     let begin = engine
         .command(&["run", "--detach", NAME])
@@ -174,6 +183,7 @@ fn runc(count: u32) -> Result<Vec<f64>> {
         .status();
     ensure!(begin.context("failed to run runc")?.success(), "runc run failed");
     std::thread::sleep(Duration::from_secs(1));
+
     let images = engine.path("images");
     let save = || engine.run(&["checkpoint", "--tcp-established", "--image-path", &images, NAME]);
     let load = || {
@@ -185,14 +195,17 @@ fn runc(count: u32) -> Result<Vec<f64>> {
             &images,
             NAME,
         ]);
+
         let status = restore
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .status()
             .context("failed to run runc")?;
         ensure!(status.success(), "runc restore failed: {status}");
+
         Ok(())
     };
+
     (0..count).map(|_| timed(&[&save, &load])).collect()
 }
 

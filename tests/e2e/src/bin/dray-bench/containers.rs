@@ -27,6 +27,7 @@ pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
     if !with_runc {
         eprintln!("runc is not installed; skipping the container baseline");
     }
+
     let mut ours = Vec::new();
     let mut runc = Vec::new();
     for number in 0..count {
@@ -35,11 +36,13 @@ pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
             runc.push(timed(|| bench.run_with_runc(number))?);
         }
     }
+
     report.add_percentiles(
         "container.create_start_delete",
         &ours,
         &[BaselineSamples { name: "runc", values: &runc }],
     );
+
     Ok(())
 }
 
@@ -62,10 +65,12 @@ impl Bench {
         let dir = tempfile::tempdir().context("failed to create a temporary directory")?;
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711))?;
         crate::image::unpack("busybox", &dir.path().join("rootfs"))?;
+
         let cgroups = CgroupRoot::discover(Path::new("dray-bench"))?;
         cgroups.ensure()?;
         let runtime = Runtime::new(dir.path().join("containers"), dir.path().join("run"))?;
         write_runc_config(dir.path())?;
+
         Ok(Bench { dir, runtime, cgroups })
     }
 
@@ -112,12 +117,14 @@ impl Bench {
             .arg(self.dir.path().join("runc"))
             .args(["run", "--bundle"])
             .arg(self.dir.path());
+
         let output = command
             .arg(format!("bench-{number}"))
             .stdin(Stdio::null())
             .output()
             .context("failed to run runc")?;
         ensure!(output.status.success(), "runc: {}", String::from_utf8_lossy(&output.stderr));
+
         Ok(())
     }
 }
@@ -129,6 +136,7 @@ impl Drop for Bench {
                 eprintln!("failed to delete {instance}: {error}");
             }
         }
+
         if let Err(error) = self.cgroups.cgroup().remove() {
             eprintln!("failed to remove the benchmark cgroup: {error}");
         }
@@ -148,6 +156,7 @@ fn wait_for_exit(container: &Container, mut events: dray_runtime::ContainerEvent
         }
     };
     ensure!(code == 0, "container exited with code {code}");
+
     Ok(())
 }
 
@@ -156,9 +165,11 @@ fn write_runc_config(dir: &Path) -> Result<()> {
     if Command::new("runc").arg("spec").current_dir(dir).status().is_err() {
         return Ok(());
     }
+
     let path = dir.join("config.json");
     let mut config: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
     config["process"]["args"] = json!(["/bin/true"]);
     config["process"]["terminal"] = json!(false);
+
     std::fs::write(&path, config.to_string()).context("failed to write runc's config.json")
 }

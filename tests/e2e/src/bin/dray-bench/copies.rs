@@ -38,11 +38,13 @@ fn measure_at_rate(cluster: &Cluster, rate: u32, report: &mut BenchReport) -> Re
     wait::until("the first replication", FIRST_SYNC_TIMEOUT, || {
         Ok(replication_lag_s(cluster).ok())
     })?;
+
     let mut behind = Vec::new();
     for _second in 0..SECONDS {
         sleep(Duration::from_secs(1));
         behind.push(replication_lag_s(cluster)?);
     }
+
     let copied = recent_samples(cluster)?;
     cluster.ctl(&["delete", "workload", "writer", "--volumes", "--wait"])?;
     for (name, seconds) in [("alone", &alone), ("copied", &copied)] {
@@ -50,12 +52,14 @@ fn measure_at_rate(cluster: &Cluster, rate: u32, report: &mut BenchReport) -> Re
         report.add_median(&format!("copies.{rate}MBps.{name}.written"), "MB/s", &speeds);
         report.add_percentiles(&format!("copies.{rate}MBps.{name}.slowest_write"), &slowest, &[]);
     }
+
     report.add(&format!("copies.{rate}MBps.behind.p50"), "s", median(&behind));
     report.add(
         &format!("copies.{rate}MBps.behind.max"),
         "s",
         behind.iter().copied().fold(0.0, f64::max),
     );
+
     Ok(())
 }
 
@@ -64,6 +68,7 @@ fn start(cluster: &Cluster, rate: u32, copies: u32) -> Result<()> {
     if cluster.task(TASK).is_ok() {
         cluster.ctl(&["delete", "workload", "writer", "--volumes", "--wait"])?;
     }
+
     let container = json!({
         "name": "main",
         "image": "python:3.11",
@@ -72,10 +77,12 @@ fn start(cluster: &Cluster, rate: u32, copies: u32) -> Result<()> {
         "volumes": [{ "name": "data", "mountPath": "/data", "size": "1Gi", "replicas": copies, "replicationInterval": REPLICATION_INTERVAL }],
     });
     let spec = json!({ "template": { "containers": [container], "terminationGracePeriod": "0s" } });
+
     let metadata = json!({ "name": "writer" });
     let manifest =
         json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec });
     cluster.apply(&manifest.to_string())?;
+
     cluster.wait_running(TASK).map(drop)
 }
 

@@ -26,6 +26,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         println!("skipping: this kernel doesn't support dirty-page tracking");
         return Ok(());
     }
+
     let mut writer = Writer::start()?;
     let mut alone = Vec::new();
     let mut followed = Vec::new();
@@ -34,6 +35,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         alone.push(writer.speed(&mut || Ok(()))?);
         let mut tracker = DirtyPageTracker::new(engine, Freezer::at(&writer.cgroup)?);
         tracker.scan().context("initial dirty-page scan failed")?;
+
         let mut scan = || {
             let started = Instant::now();
             tracker.scan()?;
@@ -42,12 +44,14 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         };
         followed.push(writer.speed(&mut scan)?);
     }
+
     report.add_median("tracked.pages_per_second", "1/s", &followed);
     report.add_median("tracked.pages_per_second.alone", "1/s", &alone);
     let alone = crate::report::median(&alone);
     let followed = crate::report::median(&followed);
     report.add("tracked.slowdown", "%", (1.0 - followed / alone) * 100.0);
     report.add_percentiles("tracked.scan.256MiB", &scans, &[]);
+
     Ok(())
 }
 
@@ -69,16 +73,19 @@ impl Writer {
             .context("no cgroup hierarchy found")?;
         let cgroup = top.join("dray-bench-tracked");
         std::fs::create_dir_all(&cgroup).with_context(|| cgroup.display().to_string())?;
+
         let mut command = Command::new(built_binary("dray-load")?);
         let mut child =
             command.args(WRITER_ARGS).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         std::fs::write(cgroup.join("cgroup.procs"), child.id().to_string())
             .context("failed to move the writer into its cgroup")?;
+
         let commands = child.stdin.take().context("writer's stdin is not piped")?;
         let responses =
             BufReader::new(child.stdout.take().context("writer's stdout is not piped")?);
         let mut writer = Writer { cgroup, child, commands, responses };
         writer.pages()?;
+
         Ok(writer)
     }
 

@@ -21,24 +21,29 @@ pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
             shell("first", 3, SCRIPT).as_bytes(),
         )?;
         cluster.ctl(&["delete", "workload", "first"])?;
+
         let nodes = cluster.node_names();
         let on_others =
             |verb| nodes[1..].iter().try_for_each(|node| cluster.ctl(&[verb, node]).map(drop));
         on_others("cordon")?;
+
         let manifest = without_min_ready(&shell("many", count, SCRIPT));
         cluster.ctl_with_stdin(
             &["apply", "-f", "-", "--wait", "--timeout", "120s"],
             manifest.as_bytes(),
         )?;
         on_others("uncordon")?;
+
         let started = Instant::now();
         cluster.ctl(&["drain", &nodes[0], "--timeout", "10m"])?;
         report.add(&format!("drain.{count}"), "s", started.elapsed().as_secs_f64());
+
         let migrations = cluster.migrations()?;
         ensure!(
             migrations.iter().all(|one| one.failure.is_empty()),
             "a migration failed: {migrations:?}"
         );
+
         let freezes: Vec<f64> = migrations.iter().map(|one| millis(one.freeze_us)).collect();
         report.add_percentiles(&format!("drain.{count}.freeze"), &freezes, &[]);
         Ok(())

@@ -67,6 +67,7 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
             let _relays =
                 if name == "engines.lossy" { Some(LossyLinks::all(cluster)?) } else { None };
             cluster.apply(&manifest("server", &server.import(cluster)?))?;
+
             let (samples, clients) = match server {
                 Server::Postgres { connections, flags } => {
                     under_pgbench(cluster, &format!("{flags} -c {connections}"), |client_node| {
@@ -94,6 +95,7 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
                 one.migration.rounds.first().map_or(0, |round| round.took_us)
             });
             add("total", &|one| one.during_us.end - one.during_us.start);
+
             Ok(())
         })?;
     }
@@ -101,6 +103,7 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
     if plan.includes(memory::NAME) {
         with_limits("bench", SIZE, ("2", "8Gi"), |cluster| memory::measure(cluster, report))?;
     }
+
     Ok(())
 }
 
@@ -146,6 +149,7 @@ impl Server {
         };
         container["name"] = json!("main");
         container["resources"] = json!({ "limits": { "memory": "3Gi", "pids": 1000 } });
+
         Ok(container)
     }
 }
@@ -272,6 +276,7 @@ fn compare(
         let own = samples.iter().filter(|sample| sample.migration.engine == engine);
         own.map(|sample| millis(value_us(sample))).collect::<Vec<_>>()
     });
+
     report.add_compared(
         name,
         "ms",

@@ -61,6 +61,7 @@ fn measure() -> Result<EtcdWrites> {
         Ok(started.elapsed().as_secs_f64() * 1e3)
     };
     let latencies_ms = (1..=WRITES).map(put).collect::<Result<_>>()?;
+
     // Ignore the exit status: `check perf` fails below 8,000 writes/s.
     let output = members.command(&["check", "perf", "--load", "l"]).output()?;
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -96,11 +97,13 @@ impl EtcdCluster {
         let address = |listener: &TcpListener| Ok(format!("{scheme}://{}", listener.local_addr()?));
         let addresses: Vec<String> = free.iter().map(address).collect::<Result<_>>()?;
         drop(free);
+
         let (peers, clients) = addresses.split_at(3);
         let all: Vec<String> =
             peers.iter().enumerate().map(|(number, peer)| format!("m{number}={peer}")).collect();
         let mut members =
             EtcdCluster { processes: Vec::new(), endpoints: clients.to_vec(), dir, has_tls };
+
         if has_tls {
             let mut holder = CertificateSubject::new(Peer::Scheduler(1), CERTIFICATE_LIFETIME);
             holder.addresses.push(Ipv4Addr::LOCALHOST.into());
@@ -108,6 +111,7 @@ impl EtcdCluster {
                 .credentials(&holder)?
                 .save(&CertificateFiles::in_dir(&members.certificates()))?;
         }
+
         for (number, (peer, client)) in peers.iter().zip(clients).enumerate() {
             let name = format!("m{number}");
             let mut command = Command::new("etcd");
@@ -119,10 +123,12 @@ impl EtcdCluster {
                 "--log-level",
                 "error",
             ]);
+
             command.arg("--data-dir").arg(members.dir.path().join(&name));
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
             command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
             command.args(members.tls_flags(["--trusted-ca-file", "--cert-file", "--key-file"]));
+
             command.args(members.tls_flags([
                 "--peer-trusted-ca-file",
                 "--peer-cert-file",
@@ -131,12 +137,15 @@ impl EtcdCluster {
             if has_tls {
                 command.args(["--client-cert-auth", "--peer-client-cert-auth"]);
             }
+
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             members.processes.push(command.spawn().context("failed to start etcd")?);
         }
+
         wait::until_ok("etcd to elect a leader", ELECTION_TIMEOUT, || {
             members.ctl(&["endpoint", "health"])
         })?;
+
         Ok(members)
     }
 

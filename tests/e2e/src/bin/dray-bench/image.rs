@@ -14,6 +14,7 @@ pub(crate) fn unpack(name: &str, root: &Path) -> Result<()> {
     for dir in [root, &layout] {
         std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     }
+
     tar("-xf", &archive, &layout)?;
     let blob = |digest: &Value| -> Result<std::path::PathBuf> {
         let digest = digest.as_str().and_then(|digest| digest.strip_prefix("sha256:"));
@@ -21,11 +22,13 @@ pub(crate) fn unpack(name: &str, root: &Path) -> Result<()> {
             .join("blobs/sha256")
             .join(digest.context("missing sha256 digest in the image layout")?))
     };
+
     let index = read(&layout.join("index.json"))?;
     let manifest = read(&blob(&index["manifests"][0]["digest"])?)?;
     for layer in manifest["layers"].as_array().context("image manifest has no layers")? {
         tar("-xzf", &blob(&layer["digest"])?, root)?;
     }
+
     std::fs::remove_dir_all(&layout).with_context(|| layout.display().to_string())
 }
 

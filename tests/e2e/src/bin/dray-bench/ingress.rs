@@ -29,12 +29,14 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         let spec = json!({ "ingress": [{ "host": HOST, "port": 8000 }], "template": template });
         cluster.apply(&json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "shop" }, "spec": spec }).to_string())?;
         cluster.wait_for_host(HOST)?;
+
         let dir = cluster.dir().display();
         let node = cluster.member("node-1")?.underlay().to_string();
         let data = format!("XDG_DATA_HOME={dir}");
         let config = format!("XDG_CONFIG_HOME={dir}");
         let file = format!("{dir}/Caddyfile");
         std::fs::write(&file, PLAIN_PROXY)?;
+
         let start = |command: &[&str]| {
             let words = [&["local", "exec", "node-1", "env", &data, &config], command].concat();
             Background::spawn(&cluster.command(&words)?, Stdio::null())
@@ -43,6 +45,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         wait::until_ok("plain Caddy to serve", Duration::from_secs(30), || {
             rate(cluster, &node, "-n1").map(drop)
         })?;
+
         for (name, flags) in CASES {
             let round =
                 |_| Ok((rate(cluster, shop::ADDRESS, flags)?, rate(cluster, &node, flags)?));
@@ -51,6 +54,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
             let plain = BaselineSamples { name: "Caddy without Dray", values: &theirs };
             report.add_compared(&format!("ingress.{name}"), "1/s", median(&ours), &[plain]);
         }
+
         Ok(())
     })
 }

@@ -78,6 +78,7 @@ fn main() -> ExitCode {
     if let Some(code) = dray_runtime::dispatch(std::env::args_os()) {
         return code;
     }
+
     match run(&Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -97,6 +98,7 @@ fn run(arguments: &Arguments) -> Result<()> {
     if plan.includes("peers") || migrations::needs_engine_baselines(&plan) {
         engines = EngineBaselines::measure(arguments.runs.min(MAX_BASELINE_RUNS), &mut report);
     }
+
     migrations::measure(&plan, &engines, &mut report)?;
     engines::measure(&plan, &mut report)?;
     sizes::measure(&plan, &mut report)?;
@@ -127,6 +129,7 @@ fn run(arguments: &Arguments) -> Result<()> {
     if plan.includes("pulls") {
         pulls::measure(arguments.image_mb, arguments.image_nodes, arguments.runs, &mut report)?;
     }
+
     if plan.includes("scale") {
         let etcd = etcd::EtcdWrites::measure();
         for nodes in arguments.hollow.iter() {
@@ -134,6 +137,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         }
         scale::measure_largest_workload(&etcd, &mut report)?;
     }
+
     api::measure(&plan, &mut report)?;
     if plan.includes("scrapes") {
         scrapes::measure(&mut report)?;
@@ -141,6 +145,7 @@ fn run(arguments: &Arguments) -> Result<()> {
     if plan.includes("containers") {
         containers::measure(arguments.containers, &mut report)?;
     }
+
     let ticks: Vec<f64> =
         cpu_ticks()?.iter().zip(ticks_before).map(|(now, before)| now - before).collect();
     report.add(
@@ -148,6 +153,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         "%",
         100.0 * ticks.last().unwrap_or(&0.0) / ticks.iter().sum::<f64>(),
     );
+
     report.write()
 }
 

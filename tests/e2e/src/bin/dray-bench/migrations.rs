@@ -61,23 +61,28 @@ pub(crate) fn measure(
             .context("failed to measure the plain CRIU baseline")?
             .unwrap_or_default();
         let mut moves = MigrationSamples::default();
+
         with_limits("bench", SIZE, ("2", "8Gi"), |cluster| {
             cluster.import_load()?;
             let shaped = case.link.map(|rate| BandwidthLimit::all(cluster, rate)).transpose()?;
             let mut scene = MigrationFixture::start(cluster, case)?;
             moves = MigrationSamples::measure(&mut scene, plan.runs, case.budget(plan.budget))?;
             add_metrics(case, &moves, &by_hand, engines, report);
+
             print_diagnostics(
                 &exceeded_thresholds(case, &moves, report),
                 &moves,
                 smallest.as_ref(),
             );
+
             scene.finish()?;
             drop(shaped);
             Ok(())
         })?;
+
         smallest = smallest.or((case == MigrationCase::SMALLEST).then_some(moves.steps));
     }
+
     Ok(())
 }
 
@@ -97,16 +102,19 @@ fn add_metrics(
         let peers = [&[BaselineSamples { name: "criu", values: by_hand }], engines].concat();
         report.add_percentiles(&format!("migrate.{kind}.{name}"), values, &peers);
     }
+
     report.add_percentiles(
         &format!("migrate.stall_over_freeze.{name}"),
         &moves.downtimes_over_freezes,
         &[],
     );
+
     report.add_percentiles(
         &format!("migrate.total.{name}"),
         &moves.totals,
         &[BaselineSamples { name: "criu", values: &by_hand.totals }],
     );
+
     report.add_median(&format!("migrate.sent_by_memory.{name}"), "", &moves.sent_by_memory);
     let plain = BaselineSamples { name: "rustls", values: &moves.plain_throughput };
     report.add_compared(
@@ -115,6 +123,7 @@ fn add_metrics(
         median(&moves.throughput),
         &[plain],
     );
+
     if case.link.is_some() {
         report.add_median(
             &format!("migrate.throughput_by_link.{name}"),
@@ -122,6 +131,7 @@ fn add_metrics(
             &moves.throughput_by_link,
         );
     }
+
     report.add(&format!("agent.memory.{name}"), "MiB", moves.processes.agent_mib());
     report.add(&format!("shim.memory.{name}"), "MiB", moves.processes.shim_mib());
     if case == MigrationCase::LARGE {
@@ -158,22 +168,26 @@ fn print_diagnostics(
     for bar in missed {
         println!("FAILED: {} exceeds its threshold of {}.", bar.metric, bar.max);
     }
+
     let wants = |story| missed.iter().any(|bar| bar.breakdown == story);
     if wants(Breakdown::Memory) {
         println!("Memory usage after all migrations:\n{}", moves.processes.render());
     }
+
     if wants(Breakdown::DowntimeVsFreeze) {
         println!(
             "Migrations whose downtime exceeded their freeze time the most:\n{}",
             moves.worst_pairs()
         );
     }
+
     if let Some(smallest) = smallest.filter(|_| wants(Breakdown::StepsVsSmallest)) {
         println!(
             "Median step durations, compared with 16 MiB:\n{}",
             moves.steps.render_comparison(smallest)
         );
     }
+
     if wants(Breakdown::Steps) {
         println!("Median step durations:\n{}", moves.steps.render());
     }

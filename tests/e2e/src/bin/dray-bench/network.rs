@@ -52,6 +52,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         for name in ["echo", "floating", "near", "far"] {
             cluster.apply(&server(name))?;
         }
+
         let home = cluster.wait_running("echo-0")?.node;
         let mut others = cluster.node_names().into_iter().filter(|node| *node != home);
         let away = others.next().context("cluster needs a second node")?;
@@ -60,14 +61,17 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
                 cluster.migrate_and_wait(task, node)?;
             }
         }
+
         let mut plain =
             start(cluster, &home, &talk_command(&["serve", &HOST_SERVER_PORT.to_string()])?)?;
         let measured = speeds(cluster, &home, &mut ours);
         plain.kill()?;
         plain.wait()?;
         measured?;
+
         measure_dns(cluster, &home, report)
     })?;
+
     let [overlay, near, published] = docker()?;
     let wire = ("underlay", &ours.underlay);
     add(report, "two_nodes", &ours.two_nodes, &[("Docker's overlay", &overlay), wire]);
@@ -75,6 +79,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
     add(report, "service", &ours.service, &[("task IP", &ours.two_nodes)]);
     add(report, "published", &ours.published, &[("Docker's published port", &published), wire]);
     add(report, "floating", &ours.floating, &[("published port", &ours.published), wire]);
+
     many_services(report)
 }
 
@@ -99,6 +104,7 @@ fn speeds(cluster: &Cluster, home: &str, speeds: &mut Speeds) -> Result<()> {
             to,
         )
     };
+
     let inside = |client: &str, to: &str| -> Result<NetworkSpeed> {
         run_speed_test(cluster, &["exec", client, "--"], "/bin/dray-talk", to)
     };
@@ -110,6 +116,7 @@ fn speeds(cluster: &Cluster, home: &str, speeds: &mut Speeds) -> Result<()> {
         speeds.service.push(inside("far-0", "echo:7000")?);
         speeds.one_node.push(inside("near-0", &task)?);
     }
+
     Ok(())
 }
 
@@ -125,11 +132,13 @@ fn docker() -> Result<[Vec<NetworkSpeed>; 3]> {
     let text = String::from_utf8_lossy(&measured.stdout);
     let speeds: Vec<NetworkSpeed> =
         text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+
     ensure!(
         speeds.len() == 3 * ROUNDS,
         "docker-network.sh returned too few results: {}",
         measured.status
     );
+
     Ok([0, 1, 2].map(|way| speeds.iter().skip(way).step_by(3).copied().collect()))
 }
 
@@ -147,6 +156,7 @@ fn add(
             .zip(&theirs)
             .map(|((name, _), values)| BaselineSamples { name, values })
             .collect();
+
         report.add_compared(
             &format!("network.{figure}.{kind}"),
             unit,
@@ -155,6 +165,7 @@ fn add(
         );
     };
     put("connects", "1/s", |speed| speed.connects_per_s);
+
     put("throughput", "MB/s", |speed| speed.megabytes_per_s);
 }
 
@@ -188,6 +199,7 @@ fn measure_dns(cluster: &Cluster, node: &str, report: &mut BenchReport) -> Resul
                    --address=/echo/10.89.0.2 --listen-address=127.0.0.1";
     let words: Vec<String> = dnsmasq.split(' ').map(str::to_owned).collect();
     let mut dnsmasq = start(cluster, node, &words)?;
+
     let ask = |server: &str| -> Result<DnsStats> {
         let words = talk_command(&["ask", server, "echo", "--seconds", "4"])?;
         let words: Vec<&str> =
@@ -198,12 +210,14 @@ fn measure_dns(cluster: &Cluster, node: &str, report: &mut BenchReport) -> Resul
     let measured = ask(RESOLVER).and_then(|ours| Ok((ours, ask("127.0.0.1:5353")?)));
     dnsmasq.kill()?;
     dnsmasq.wait()?;
+
     let (ours, theirs) = measured?;
     let stats = [("", "1/s", ours.per_s, theirs.per_s), (".p99", "us", ours.p99_us, theirs.p99_us)];
     for (figure, unit, value, peer) in stats {
         let peer = BaselineSamples { name: "dnsmasq", values: &[peer] };
         report.add_compared(&format!("network.names{figure}"), unit, value, &[peer]);
     }
+
     Ok(())
 }
 
@@ -215,9 +229,11 @@ fn many_services(report: &mut BenchReport) -> Result<()> {
     let started = Instant::now();
     let manifests = (0..SERVICES).map(|number| workload(&format!("s{number}"), TASKS_PER_SERVICE));
     cluster.apply(&manifests.collect::<Vec<_>>())?;
+
     let last = format!("s{}-{}", SERVICES - 1, TASKS_PER_SERVICE - 1);
     wait_until_resolvable(&cluster, &last)?;
     report.add("network.services.1000.known", "s", started.elapsed().as_secs_f64());
+
     // Let the node receive the remaining updates.
     std::thread::sleep(Duration::from_secs(5));
     report.add("network.services.1000.memory", "MiB", memory_mib(agent)? - before);
@@ -228,6 +244,7 @@ fn many_services(report: &mut BenchReport) -> Result<()> {
         wait_until_resolvable(&cluster, &format!("new{number}-0"))?;
         took.push(millis(u64::try_from(started.elapsed().as_micros())?));
     }
+
     report.add_median("network.services.1000.change", "ms", &took);
     Ok(())
 }

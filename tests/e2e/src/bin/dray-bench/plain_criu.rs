@@ -32,9 +32,11 @@ pub(crate) fn measure(migrations: u32, mib: u32) -> Result<PlainCriuTimings> {
     let dir = tempfile::tempdir().context("failed to create a temporary directory")?;
     let root = dir.path().join("image");
     dray_e2e::load::build_rootfs("dray-load", &root)?;
+
     let machines = Machines(dir.path());
     let size = format!("--mib={mib}");
     machines.run(&["up"], &[&root, "/bin/dray-load".as_ref(), size.as_ref()])?;
+
     let client = CounterClient::start(CounterConfig {
         netns: Some("/run/netns/dray-hand-c".into()),
         address: ([10, 88, 100, 1], 6379).into(),
@@ -42,12 +44,14 @@ pub(crate) fn measure(migrations: u32, mib: u32) -> Result<PlainCriuTimings> {
         interval: REQUEST_INTERVAL,
         limit: Duration::from_secs(600),
     })?;
+
     let mut measured = PlainCriuTimings::default();
     for number in 0..migrations {
         let way = if number % 2 == 0 { ["a", "b"] } else { ["b", "a"] };
         measured.add(&machines, way, &client)?;
         std::thread::sleep(Duration::from_millis(300));
     }
+
     ensure!(client.stop().errors.is_empty(), "client saw errors during the plain CRIU baseline");
     Ok(measured)
 }
@@ -62,6 +66,7 @@ impl PlainCriuTimings {
     ) -> Result<()> {
         let from_us = now_us();
         let printed = machines.run(&["move"], &way.map(Path::new))?;
+
         // With exponential backoff, TCP may wait up to twice as long as it already has.
         client.wait_for_progress(Duration::from_secs(60))?;
         let (resumed_us, took_us) =
@@ -70,6 +75,7 @@ impl PlainCriuTimings {
         self.downtimes.push(millis(tally.max_latency_us(from_us, now_us())));
         self.freezes.push(millis(freeze_us(&tally, from_us, resumed_us.parse()?)));
         self.totals.push(millis(took_us.parse()?));
+
         Ok(())
     }
 }
@@ -92,6 +98,7 @@ impl Machines<'_> {
             .args(arguments)
             .stdin(Stdio::null())
             .stderr(Stdio::inherit());
+
         let output = shell.output().context("failed to run by-hand.sh")?;
         ensure!(output.status.success(), "by-hand.sh {command:?} failed: {}", output.status);
         String::from_utf8(output.stdout).context("output of by-hand.sh is not UTF-8")

@@ -26,6 +26,7 @@ pub(crate) fn measure(mib: u32) -> Result<f64> {
     let mut source = StreamOwned::new(client, TcpStream::connect(listener.local_addr()?)?);
     let mut target = StreamOwned::new(server, listener.accept()?.0);
     let started = Instant::now();
+
     let receiving = std::thread::spawn(move || {
         let mut store = File::from(memfd_create("pages", MemfdFlags::CLOEXEC)?);
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -34,12 +35,14 @@ pub(crate) fn measure(mib: u32) -> Result<f64> {
         }
         anyhow::Ok(started.elapsed())
     });
+
     let mut chunk = vec![0; CHUNK_BYTES];
     for pages in memory.chunks(CHUNK_BYTES) {
         let remote = RemoteIoVec { base: pages.as_ptr().expose_provenance(), len: pages.len() };
         process_vm_readv(Pid::this(), &mut [IoSliceMut::new(&mut chunk)], &[remote])?;
         source.write_all(&chunk)?;
     }
+
     source.flush()?;
     let took = receiving.join().map_err(|_| anyhow!("the receiver panicked"))??;
     Ok(f64::from(mib) * f64::from(1 << 20) / 1e9 / took.as_secs_f64())
@@ -50,6 +53,7 @@ fn connections() -> Result<(ClientConnection, ServerConnection)> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone())?;
+
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
     let server = ServerConfig::builder()
         .with_no_client_auth()

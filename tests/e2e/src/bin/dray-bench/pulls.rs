@@ -43,6 +43,7 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut BenchReport)
         blob_bytes = put_images(&registry, mb)?;
         let name = format!("{}/large", registry.address);
         let ours = measure_engine(&Engine::dray(cluster)?, &name, runs)?;
+
         let theirs = |engine: Result<Engine>| {
             let measured = engine.and_then(|engine| measure_engine(&engine, &name, runs));
             measured
@@ -52,8 +53,10 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut BenchReport)
         let podman = theirs(Engine::podman(cluster, dir.path()));
         let docker = theirs(Engine::docker(cluster, dir.path(), &registry));
         add(report, mb, [&ours, &podman, &docker]);
+
         Ok(())
     })?;
+
     with_cluster("bench", ClusterSize { schedulers: 1, nodes }, |cluster| {
         let registry = serve(cluster, dir.path())?;
         let manifest = without_min_ready(&shell("large", nodes.into(), "sleep 3600"))
@@ -64,11 +67,13 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut BenchReport)
                 manifest.as_bytes(),
             )
         })?;
+
         let used: BTreeSet<_> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
         ensure!(
             used.len() == usize::from(nodes),
             "expected tasks on every node, found them only on {used:?}"
         );
+
         let name = format!("image.pull_and_start.{mb}MB.{nodes}nodes");
         report.add(&name, "s", took);
         report.add(
@@ -76,6 +81,7 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut BenchReport)
             "times",
             registry.sent_bytes()? as f64 / blob_bytes as f64,
         );
+
         Ok(())
     })
 }
@@ -100,12 +106,14 @@ fn put_images(registry: &Registry, mb: usize) -> Result<usize> {
     for number in 0..LAYERS {
         base.push(Layer::from_script(&format!("mkdir {number}; {pieces} - {number}/"))?);
     }
+
     registry.put_image("large:base", &Vec::from_iter(&base))?;
     for number in 0..VARIANTS {
         let own = Layer::from_script("head -c 1MB /dev/urandom >own")?;
         registry
             .put_image(&format!("large:{number}"), &Vec::from_iter(base.iter().chain([&own])))?;
     }
+
     Ok(base.iter().map(|layer| layer.blob.len()).sum())
 }
 
@@ -120,13 +128,16 @@ fn measure_engine(engine: &Engine, name: &str, runs: u32) -> Result<PullStats> {
         rustix::fs::sync();
         stats.pull_s.push(timed(|| engine.run(&base))?);
     }
+
     rustix::fs::sync();
     for _ in 0..runs.min(STARTS_MAX) {
         stats.start_ms.push(timed(|| engine.run(&base))? * 1e3);
     }
+
     for number in 0..VARIANTS {
         engine.run(&format!("{name}:{number}"))?;
     }
+
     let used = sh(&engine.store, "du -s --block-size=1MB .")?;
     stats.disk_mb.push(used.split_whitespace().next().context("du printed no output")?.parse()?);
     Ok(stats)
@@ -140,6 +151,7 @@ fn add(report: &mut BenchReport, mb: usize, [ours, podman, docker]: [&PullStats;
         ];
         report.add_compared(name, unit, median(of(ours)), &peers);
     };
+
     let pull = format!("image.pull_and_run.{mb}MB");
     add(&pull, "s", |stats| &stats.pull_s);
     add("image.run_present", "ms", |stats| &stats.start_ms);

@@ -20,6 +20,7 @@ pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
         for slot in 0..3 {
             cluster.wait_running(&format!("first-{slot}")).map(drop)?;
         }
+
         let started = Instant::now();
         let manifest = without_min_ready(&shell("many", count, COUNTER_SCRIPT));
         cluster.ctl_with_stdin(
@@ -27,8 +28,10 @@ pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
             manifest.as_bytes(),
         )?;
         took = started.elapsed().as_secs_f64();
+
         Ok(())
     })?;
+
     report.add(&format!("apply_to_running.{count}"), "s", took);
     report.add("apply_to_running.rate", "1/s", f64::from(count) / took);
     Ok(())

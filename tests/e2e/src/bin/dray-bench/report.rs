@@ -178,12 +178,15 @@ impl BenchReport {
             "ratio",
             "threshold",
         ]);
+
         for figure in &self.0 {
             table.add_row(figure.row());
         }
+
         println!("\n{table}");
         let dir = repository().join("target/bench");
         std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+
         let path = dir.join("report.json");
         let text = serde_json::to_string_pretty(&self.0)?;
         std::fs::write(&path, text).with_context(|| path.display().to_string())
@@ -256,6 +259,7 @@ mod tests {
         let peers = peers.map(|(name, values)| BaselineSamples { name, values });
         let figure = Metric::of("x", &[10.0, 10.0, 10.0], 0.5, &peers);
         assert_eq!((figure.baseline, figure.ratio), (Some(20.0), Some(0.5)));
+
         let row = [
             "x",
             "10.00",

@@ -24,11 +24,13 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
         seen = migrate_under_load(cluster, plan.budget)?;
         Ok(())
     })?;
+
     let (calls, errors, moves) = seen;
     report.add("resets.calls", "", calls);
     report.add("resets.migrations", "", moves);
     report.add("resets.errors", "", errors);
     report.exceeds("resets.errors", 0.0);
+
     Ok(())
 }
 
@@ -45,10 +47,12 @@ fn migrate_under_load(cluster: &Cluster, budget: Duration) -> Result<(f64, f64, 
         cluster.migrate_and_wait("load-0", if moves.is_multiple_of(2) { &away } else { &home })?;
         moves += 1;
     }
+
     let calls = u32::try_from(dialling.connections())?;
     let errors = dialling.stop();
     for error in errors.iter().take(5) {
         println!("{error}");
     }
+
     Ok((f64::from(calls), f64::from(u32::try_from(errors.len())?), f64::from(moves)))
 }

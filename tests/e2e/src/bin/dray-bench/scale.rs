@@ -105,8 +105,10 @@ impl HollowCluster {
             "--wait",
             "300s",
         ])?;
+
         let image = dray_e2e::cluster::repository().join("target/images/busybox.tar");
         cluster.ctl(&["image", "import", &image.to_string_lossy()])?;
+
         // Keep tasks off the only real node.
         cluster.ctl(&["cordon", "node-1"])?;
         wait_for("all nodes", || Ok(count(&cluster.get("nodes")?, |_| 1) > u64::from(nodes)))?;
@@ -162,12 +164,14 @@ impl HollowCluster {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()?;
+
         child
             .stdin
             .take()
             .context("stdin of clusterctl apply is not piped")?
             .write_all(text.as_bytes())?;
         ensure!(child.wait()?.success(), "clusterctl apply failed");
+
         Ok(())
     }
 

@@ -17,6 +17,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&shell("idle", TASKS, "exec sleep 999").replace("cpu: 10m", "cpu: 1m"))?;
         cluster.ctl(&["user", "add", "prometheus", "--role", "metrics"])?;
+
         let token = cluster.ctl(&["token", "create", "prometheus"])?;
         let scrape = || {
             let text = cluster.scrape("node-1", token.trim())?;
@@ -25,6 +26,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
             Ok(text.len())
         };
         wait::until_ok("all tasks to run", Duration::from_secs(300), || scrape().map(drop))?;
+
         let agent = cluster.pid("node-1")?;
         let mut cpu_ms = Vec::new();
         for _ in 0..SCRAPES {
@@ -32,6 +34,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
             scrape()?;
             cpu_ms.push((cpu_time(agent)? - before).as_secs_f64() * 1000.0);
         }
+
         report.add_median(&format!("scrape.{TASKS}.cpu"), "ms", &cpu_ms);
         report.add(&format!("scrape.{TASKS}.size"), "KiB", scrape()? as f64 / 1024.0);
         Ok(())

@@ -39,6 +39,7 @@ pub(crate) fn run(name: &str, log: &dyn Fn(&str)) -> Result<String> {
         log("wrote a chart of CPU usage and latency to target/balancing.svg");
         Ok(())
     })?;
+
     Ok(summary)
 }
 
@@ -50,6 +51,7 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
         ["node-2", "node-3"].iter().try_for_each(|node| cluster.ctl(&[verb, node]).map(drop))
     };
     others("cordon")?;
+
     let connect = |name: &&str| {
         cluster.apply(&redis(1, "60s").replacen("name: redis", &format!("name: {name}"), 1))?;
         let address = SocketAddr::new(cluster.wait_running(&format!("{name}-0"))?.ip.into(), 6379);
@@ -64,6 +66,7 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
         "services {} are running on node-1, each with a client on one TCP connection",
         SERVICES.join(", ")
     ));
+
     streams
 }
 
@@ -77,6 +80,7 @@ fn record(cluster: &Cluster, streams: &[TcpStream], log: &dyn Fn(&str)) -> Resul
             .map(|stream| scope.spawn(move || run_client(stream, loops, started)))
             .collect();
         watch(cluster, started, &mut timeline, log)?;
+
         for client in clients {
             timeline.latencies.extend(
                 client
@@ -85,6 +89,7 @@ fn record(cluster: &Cluster, streams: &[TcpStream], log: &dyn Fn(&str)) -> Resul
                     .context("client request failed")?,
             );
         }
+
         Ok(timeline)
     })
 }
@@ -103,6 +108,7 @@ fn watch(
         if at_s >= RISE_S && !std::mem::replace(&mut has_risen, true) {
             log("load rises: the clients now send almost 5x as many requests");
         }
+
         let nodes: Value = serde_json::from_str(&cluster.ctl(&["top", "nodes", "-o", "json"])?)?;
         let percent = |node: &Value| {
             100 * node["used"]["cpuMillis"].as_u64().unwrap_or(0)
@@ -111,6 +117,7 @@ fn watch(
         timeline
             .loads
             .push((at_s, nodes["items"].as_array().into_iter().flatten().map(percent).collect()));
+
         for migration in cluster
             .migrations()?
             .iter()
@@ -126,6 +133,7 @@ fn watch(
             timeline.migrations.push((at_s, what));
         }
     }
+
     Ok(())
 }
 
@@ -165,11 +173,13 @@ fn run_client(stream: &TcpStream, loops: u64, started: Instant) -> Result<Vec<(f
             "an increment was lost or duplicated before counter value {count}"
         );
         latencies.push((at_s, took.as_secs_f32() * 1000.0));
+
         // A client that has fallen behind catches up, but only by a few requests.
         due = (due + if at_s < RISE_S { CALM_PERIOD } else { BUSY_PERIOD })
             .max(Instant::now() - 10 * BUSY_PERIOD);
         sleep(due.saturating_duration_since(Instant::now()));
     }
+
     Ok(latencies)
 }
 
@@ -181,10 +191,12 @@ fn summarize(timeline: &Timeline) -> Result<String> {
         ("overloaded", RISE_S..first_s - 3.0),
         ("balanced", END_S - 10.0..END_S),
     ];
+
     println!(
         "\n{:<12}{:>8}{:>8}{:>8}{:>14}",
         "CPU usage", "node-1", "node-2", "node-3", "p99 latency"
     );
+
     for (name, period) in &phases {
         let load =
             timeline.loads.iter().rfind(|(at_s, _)| period.contains(at_s)).map(|(_, load)| load);
@@ -192,6 +204,7 @@ fn summarize(timeline: &Timeline) -> Result<String> {
             load.into_iter().flatten().map(|percent| format!("{percent:>7}%")).collect();
         println!("{name:<12}{cells}{:>11.1} ms", timeline.p99_ms(period));
     }
+
     println!();
     let [_, before, after] = phases.map(|(_, period)| timeline.p99_ms(&period));
     Ok(format!(

@@ -39,6 +39,7 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
     let text = |x: f32, y: f32, color: &str, text: &str| {
         format!(r#"<text x="{x:.0}" y="{y:.0}" fill="{color}">{text}</text>"#)
     };
+
     let line = |points: Vec<(f32, f32)>, bottom: f32, top_value: f32, style: &str| {
         let point = |(at_s, value): (f32, f32)| {
             format!("{:.0},{:.0} ", x(at_s), bottom - PANEL_HEIGHT * value / top_value)
@@ -48,6 +49,7 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
             points.into_iter().map(point).collect::<String>()
         )
     };
+
     let starts = std::iter::successors(Some(0.0), |at_s| Some(at_s + BUCKET_S))
         .take_while(|at_s| *at_s < timeline.end_s);
     let p99: Vec<_> = starts
@@ -55,6 +57,7 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
         .collect();
     let most_ms = (p99.iter().map(|(_, ms)| *ms).fold(1.0, f32::max) / 10.0).ceil() * 10.0;
     let mut parts = vec![line(p99, 350.0, most_ms, r##"stroke="#222" stroke-width="2""##)];
+
     for (title, bottom, top) in [
         ("CPU used per node", 190.0, "100%".into()),
         ("p99 latency of all clients", 350.0, format!("{most_ms} ms")),
@@ -65,12 +68,14 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
             1.0,
             r##"stroke="#999""##,
         ));
+
         parts.extend([
             text(60.0, bottom - 128.0, "#222", title),
             text(10.0, bottom - 115.0, "#666", &top),
             text(45.0, bottom, "#666", "0"),
         ]);
     }
+
     for (node, color) in COLORS.iter().enumerate() {
         let points = timeline
             .loads
@@ -80,6 +85,7 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
         parts.push(line(points, 190.0, 100.0, &format!(r#"stroke="{color}" stroke-width="2""#)));
         parts.push(text(748.0, 90.0 + 18.0 * node as f32, color, &format!("node-{}", node + 1)));
     }
+
     let migrations =
         timeline.migrations.iter().map(|(at_s, what)| (*at_s, format!("live migration: {what}")));
     for (nth, (at_s, what)) in
@@ -92,11 +98,13 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
             PANEL_HEIGHT,
             r##"stroke="#999" stroke-dasharray="3""##,
         ));
+
         parts.extend([
             text(x(at_s) + 4.0, top + 10.0, "#222", &what),
             text(x(at_s) - 10.0, 366.0, "#666", &format!("{at_s:.0} s")),
         ]);
     }
+
     let head = r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 800 375" font-family="sans-serif" font-size="12">"#;
     format!(
         "{head}\n<rect width=\"800\" height=\"375\" fill=\"white\"/>\n{}\n</svg>\n",

@@ -21,17 +21,21 @@ pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<ScenarioResul
     log(&format!("pgbench -i -s {SCALE}: creating {} accounts", SCALE * 100_000));
     init_pgbench(&stage, SCALE)?;
     log(&format!("pgbench -c {CONNECTIONS}: running transactions over {CONNECTIONS} connections"));
+
     let client = stage.spawn_client(&pgbench_script(&stage, "")?)?;
     let migrations = drain_twice(cluster, &stage, log);
+
     // Attach pgbench's output, which also helps explain a failed migration.
     let printed = client.stop();
     let migrations = migrations.with_context(|| format!("pgbench: {printed:?}"))?;
     log("pgbench finished; verifying account balances with SQL, and every table and index with \
          pg_amcheck");
+
     let totals = query_totals(&stage)?;
     let tally = pgbench_stats(&stage, &printed?, totals)?;
     verify_consistency(&tally, totals)?;
     check_files(&stage)?;
+
     Ok(ScenarioResult {
         application: "PostgreSQL",
         counts: format_counts(&tally, totals),
@@ -46,20 +50,24 @@ fn start<'c>(cluster: &'c Cluster, log: &dyn Fn(&str)) -> Result<AppFixture<'c>>
     log("clusterctl image import postgres.tar");
     cluster.import("postgres")?;
     log("clusterctl apply -f examples/postgres.yaml (plus a client container for pgbench)");
+
     let manifest = repository().join("examples/postgres.yaml");
     cluster.ctl(&["apply", "--no-wait", "-f", &manifest.to_string_lossy()])?;
     let stage = AppFixture::for_task(cluster, TASK, "postgres")?;
     let task = cluster.wait_running(TASK)?;
     let client = cluster.wait_running(CLIENT_TASK)?;
+
     ensure!(
         task.node != client.node,
         "{TASK} and {CLIENT_TASK} must run on different nodes, but both are on {}",
         task.node
     );
+
     log(&format!(
         "{TASK} is running on {} with IP {}; its clients are on {}",
         task.node, task.ip, client.node
     ));
+
     // Cordon the clients' node, so that each drain has only one possible target.
     log(&format!("clusterctl cordon {}", client.node));
     cluster.ctl(&["cordon", &client.node])?;

@@ -41,24 +41,30 @@ fn run() -> Result<()> {
     } else {
         "release build"
     });
+
     let balanced = balancing::run(NAME, &log)?;
     log("clusterctl local up: starting a cluster of 3 schedulers and 3 nodes");
     let mut results = Vec::new();
     let mut rebooted = String::new();
+
     with_cluster(NAME, SIZE, |cluster| {
         let console = scenario::serve_console(cluster, &log)?;
         results = run_migration_scenarios(cluster, &log)?;
         rebooted = reboot::run(cluster, &log)?;
         drop(console);
+
         if std::env::args().any(|argument| argument == "--keep") {
             print_summary(&balanced, &results, &rebooted);
             return exit_and_keep(cluster);
         }
+
         Ok(())
     })?;
+
     log("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are \
          left behind");
     print_summary(&balanced, &results, &rebooted);
+
     Ok(())
 }
 
@@ -98,6 +104,7 @@ fn run_migration_scenarios(
     for act in results.iter() {
         println!("{}", act.counts_line());
     }
+
     println!();
     results.iter().try_for_each(ScenarioResult::verify)?;
     Ok(results)

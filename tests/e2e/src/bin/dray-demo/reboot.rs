@@ -10,11 +10,13 @@ pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<String> {
     for node in cluster.node_names().iter() {
         cluster.ctl(&["uncordon", node]).map(drop)?;
     }
+
     cluster.import("python")?;
     // Without this image, the nodes pull Caddy's own.
     if repository().join("target/images/caddy.tar").exists() {
         cluster.import("caddy")?;
     }
+
     log("clusterctl ingress enable; starting a web shop, PostgreSQL, pgbench and a task that \
          calls an outside server");
     let load = Load { websockets: 100, transactions_per_second: 100, is_emulated: false };
@@ -26,5 +28,6 @@ pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<String> {
         println!("\n{}", cluster.ctl(&["cluster", "reboot", "--timeout", "10m"])?);
         Ok(())
     })?;
+
     Ok(format!("- Rolling reboot: every node was drained and rebooted.\n  {report}"))
 }

@@ -46,6 +46,7 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<(CounterClient, String
     log("clusterctl image import redis.tar");
     cluster.import("redis")?;
     log("clusterctl apply -f examples/redis.yaml");
+
     let manifest = repository().join("examples/redis.yaml");
     cluster.ctl(&["apply", "--no-wait", "-f", &manifest.to_string_lossy()])?;
     let task = cluster.wait_running(TASK)?;
@@ -53,11 +54,13 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<(CounterClient, String
     let away = others.next().context("cluster needs a second node")?;
     let watcher = others.next().context("cluster needs a third node")?;
     let client = cluster.start_counter_every(REQUEST_INTERVAL, TASK, &watcher)?;
+
     log(&format!(
         "{TASK} is running on {} with IP {}; a client on {watcher} increments a counter over one \
          TCP connection",
         task.node, task.ip
     ));
+
     Ok((client, task.node, away))
 }
 
@@ -71,11 +74,13 @@ fn kill_leader(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<String> {
     let leader = cluster.leader()?;
     let killed = Instant::now();
     cluster.kill(&leader)?;
+
     let next = cluster.leader_after(&leader)?;
     let took = killed.elapsed().as_secs_f32();
     log(&format!(
         "kill -9 {leader} (the Raft leader); {next} was elected leader after {took:.1} s"
     ));
+
     Ok(leader)
 }
 

@@ -81,6 +81,7 @@ impl ScenarioResult {
             last == requests,
             "clients received {requests} replies, but the counter in {program} is {last}"
         );
+
         for TimedMigration { migration, .. } in &self.migrations {
             ensure!(
                 migration.freeze_us > 0 && migration.bytes > 0,
@@ -88,6 +89,7 @@ impl ScenarioResult {
                 migration.name
             );
         }
+
         Ok(())
     }
 }

@@ -31,14 +31,17 @@ pub(crate) fn build(results: &[ScenarioResult]) -> Table {
     table.set_header(stat_row("migration", &|m| {
         format!("{} {}\n{} → {}", m.name, m.task, m.source, m.target)
     }));
+
     for pair in PHASES.windows(2) {
         let took = |m: &Migration| between(m, pair[0], pair[1]).unwrap_or_else(|| "-".into());
         table.add_row(stat_row(&format!("{} → {}", pair[0], pair[1]), &took));
     }
+
     table.add_row(stat_row("freeze time", &|m| millis(m.freeze_us)));
     for (name, step) in STEPS {
         table.add_row(stat_row(name, &|m| step_duration(m, step)));
     }
+
     table.add_row(row("downtime seen by clients", &|act, moved| {
         format_latency(act.downtime_us(moved))
     }));
@@ -48,6 +51,7 @@ pub(crate) fn build(results: &[ScenarioResult]) -> Table {
     table.add_row(stat_row("memory size", &|m| mebibytes(m.memory_bytes)));
     table.add_row(stat_row("data transferred", &|m| mebibytes(m.bytes)));
     table.add_row(stat_row("  while frozen", &|m| mebibytes(m.frozen_bytes)));
+
     table
 }
 

@@ -77,22 +77,27 @@ fn run(arguments: &Arguments) -> Result<()> {
         engine: arguments.engine.clone(),
         output_dir: keep.clone(),
     };
+
     let terminal = std::io::stderr().is_terminal();
     let tally = soak.run(&mut |tally| progress(tally, arguments.migrations, terminal))?;
     println!("\n{}\n{}", tally.table(), tally.summary());
+
     let report = keep.join("totals.json");
     std::fs::write(&report, serde_json::to_vec_pretty(&tally.json())?)
         .with_context(|| report.display().to_string())?;
+
     for failure in &tally.failures {
         println!("\nseed {}: {}", failure.seed, failure.message);
         println!("  logs: {}", keep.join(format!("seed-{}", failure.seed)).display());
     }
+
     ensure!(
         tally.failures.is_empty(),
         "{} of {} migrations failed their checks",
         tally.failures.len(),
         tally.total()
     );
+
     Ok(())
 }
 
@@ -126,6 +131,7 @@ fn run_unattended(
                 println!("  {}", unattended::endure(cluster, fault, &node)?);
             }
         }
+
         Ok(())
     })
 }

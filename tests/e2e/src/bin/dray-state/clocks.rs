@@ -43,12 +43,14 @@ impl KernelObject for Clock {
         self.wall = wall;
         ensure!(now >= last, "clock went backwards from {last:?} to {now:?}");
         self.longest = self.longest.max(now - last);
+
         let passed = wall.saturating_sub(before);
         ensure!(
             now - last <= passed + CLOCK_READ_TOLERANCE,
             "clock jumped by {:?} in {passed:?} of wall time",
             now - last
         );
+
         Ok(())
     }
 
@@ -103,12 +105,14 @@ impl KernelObject for LongTimer {
         };
         let whole = remaining + sys::now(libc::CLOCK_MONOTONIC)? - self.began;
         self.drift = whole.saturating_sub(LONG_TIMER);
+
         ensure!(
             whole + CLOCK_READ_TOLERANCE >= LONG_TIMER,
             "timer would expire {:?} too early",
             LONG_TIMER - whole
         );
         ensure!(self.drift <= MAX_DRIFT, "timer would expire {:?} too late", self.drift);
+
         Ok(())
     }
 
@@ -139,6 +143,7 @@ impl KernelObject for PeriodicTimer {
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error.into()),
         }
+
         let passed = sys::now(libc::CLOCK_MONOTONIC)? - self.began;
         let counted = TIMER_PERIOD * u32::try_from(self.expirations)?;
         ensure!(counted <= passed, "too many timer expirations: {counted:?} worth in {passed:?}");
@@ -146,6 +151,7 @@ impl KernelObject for PeriodicTimer {
             passed - counted <= MAX_DRIFT,
             "too few timer expirations: {counted:?} worth in {passed:?}"
         );
+
         Ok(())
     }
 }

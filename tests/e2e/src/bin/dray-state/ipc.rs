@@ -36,9 +36,11 @@ impl KernelObject for SealedMemfd {
             "memfd is not filled with {}",
             self.round
         );
+
         ensure!(sys::seals(self.file.as_fd())? == SEALS, "memfd seals changed");
         ensure!(self.file.set_len(1).is_err(), "sealed memfd can be truncated");
         self.round = self.round.wrapping_add(1);
+
         Ok(self.file.write_all_at(&[self.round; BYTES], 0)?)
     }
 }
@@ -72,6 +74,7 @@ impl KernelObject for Semaphores {
             sys::semget(SEMAPHORE_KEY, 3)? == self.set,
             "key refers to a different semaphore set"
         );
+
         for number in 0..3 {
             let value = sys::semaphore(self.set, number)?;
             ensure!(
@@ -80,6 +83,7 @@ impl KernelObject for Semaphores {
                 self.round + number
             );
         }
+
         self.round = (self.round + 1) % 30_000;
         self.set()
     }
@@ -112,6 +116,7 @@ impl KernelObject for Segment {
         for word in self.words.iter() {
             word.store(self.round, Ordering::Relaxed);
         }
+
         let again = sys::reattach_and_compare(SEGMENT_KEY, self.words)?;
         ensure!(again == Some(self.id), "key refers to a different shared memory segment");
         Ok(())
@@ -147,6 +152,7 @@ impl KernelObject for SysvQueue {
                 "message of type {kind} has unexpected contents {text:?}"
             );
         }
+
         self.round = self.round.wrapping_add(1);
         self.send()
     }
@@ -184,6 +190,7 @@ impl KernelObject for PosixQueue {
                 "received {found:?}, expected the message with priority {priority}"
             );
         }
+
         self.round = self.round.wrapping_add(1);
         self.send()
     }

@@ -93,6 +93,7 @@ fn main() -> Result<()> {
         let object = create_object(&name).with_context(|| name.clone())?;
         held.push((name, object));
     }
+
     let mut wrong: BTreeMap<String, String> = BTreeMap::new();
     for tick in 1_u64.. {
         for (name, object) in &mut held {
@@ -100,10 +101,13 @@ fn main() -> Result<()> {
                 wrong.entry(name.clone()).or_insert_with(|| format!("tick {tick}: {error:#}"));
             }
         }
+
         let stats: Vec<String> =
             held.iter().filter_map(|(name, o)| Some(format!("{name}: {}", o.stat()?))).collect();
         println!("tick {tick}; {}; bad {} {wrong:?}", stats.join(", "), wrong.len());
+
         thread::sleep(TICK);
     }
+
     Ok(())
 }

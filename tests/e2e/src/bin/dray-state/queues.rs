@@ -42,6 +42,7 @@ impl KernelObject for EventFdCounter {
             let count = self.take()?;
             ensure!(count == self.count, "eventfd count is {count}, expected {}", self.count);
         }
+
         ensure!(self.take().is_err(), "eventfd is not empty after reading its count");
         self.count = self.count % 7 + 1;
         Ok(self.fd.write_all(&self.count.to_ne_bytes())?)
@@ -74,6 +75,7 @@ impl EpollSet {
             readers.push(reader);
             writers.push(writer);
         }
+
         Ok(EpollSet { epoll, writers, readers })
     }
 
@@ -94,10 +96,12 @@ impl KernelObject for EpollSet {
         all.sort_unstable();
         let ready = self.ready()?;
         ensure!(ready == all, "epoll reported {ready:x?} as ready, expected {all:x?}");
+
         for (reader, writer) in self.readers.iter_mut().zip(&mut self.writers) {
             reader.read_exact(&mut [0])?;
             writer.write_all(b"x")?;
         }
+
         let flags = EpollFlags::EPOLLIN | EpollFlags::EPOLLONESHOT;
         Ok(self.epoll.modify(&self.readers[2], &mut EpollEvent::new(flags, KEYS[2]))?)
     }
@@ -127,6 +131,7 @@ impl KernelObject for InotifyWatch {
         let path = self.dir.join(format!("file-{:08}", self.files_created));
         File::create(&path)?;
         std::fs::remove_file(&path)?;
+
         let mut event = [0; 32];
         let length = self.fd.read(&mut event).context("failed to read an inotify event")?;
         let number = i32::from_ne_bytes([event[0], event[1], event[2], event[3]]);
@@ -134,13 +139,16 @@ impl KernelObject for InotifyWatch {
         if number == -1 {
             return Ok(());
         }
+
         ensure!(
             length == event.len() && number == self.number,
             "unexpected inotify event: {length} bytes, watch descriptor {number}"
         );
+
         let name = String::from_utf8_lossy(&event[16..]);
         let name = name.trim_end_matches('\0');
         ensure!(path.ends_with(name), "inotify reported {name}, expected {}", path.display());
+
         Ok(())
     }
 }
@@ -177,12 +185,14 @@ impl KernelObject for FullPipe {
         self.reader.read_exact(&mut page)?;
         let expected: Vec<u8> =
             (self.first..self.first + 1024).flat_map(u32::to_ne_bytes).collect();
+
         ensure!(
             page[..] == expected[..],
             "pipe contents differ from what was written at word {}",
             self.first
         );
         self.first += 1024;
+
         self.write(self.first + PIPE_WORDS - 1024, 1024)
     }
 }
@@ -224,6 +234,7 @@ impl PassedFd {
             Some(&mut space),
             MsgFlags::MSG_DONTWAIT,
         )?;
+
         let fd = message.cmsgs()?.find_map(|message| match message {
             ControlMessageOwned::ScmRights(fds) => fds.first().copied(),
             _ => None,
@@ -238,6 +249,7 @@ impl KernelObject for PassedFd {
         let (number, mut counter) = self.receive()?;
         let mut count = [0; 8];
         counter.read_exact(&mut count)?;
+
         let count = u64::from_ne_bytes(count);
         ensure!(
             (number, count) == (self.number, self.number),
@@ -245,6 +257,7 @@ impl KernelObject for PassedFd {
             self.number
         );
         self.number += 1;
+
         self.send()
     }
 }

@@ -43,6 +43,7 @@ impl KernelObject for QueuedSignals {
             );
             ensure!(sender == std::process::id(), "signal has unexpected sender PID {sender}");
         }
+
         ensure!(sys::next_signal(self.fd.as_fd()).is_err(), "received more signals than were sent");
         self.next += QUEUED_SIGNALS;
         self.send()

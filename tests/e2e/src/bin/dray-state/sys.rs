@@ -66,9 +66,11 @@ pub(crate) fn posix_timer(signal: libc::c_int, after: Duration) -> io::Result<li
     let mut event = zeroed::<libc::sigevent>();
     event.sigev_notify = libc::SIGEV_SIGNAL;
     event.sigev_signo = signal;
+
     let mut timer = std::ptr::null_mut();
     let mut setting = zeroed::<libc::itimerspec>();
     setting.it_value = timespec(after);
+
     // SAFETY: the kernel reads the event and writes the timer's id.
     checked(unsafe { libc::timer_create(libc::CLOCK_MONOTONIC, &raw mut event, &raw mut timer) })?;
     // SAFETY: the timer was just created; the kernel only reads `setting`.
@@ -230,6 +232,7 @@ pub(crate) fn segment(
     if start.addr() == usize::MAX {
         return Err(io::Error::last_os_error());
     }
+
     // SAFETY: the segment is page-aligned, `words` long and initially zero; all access is atomic.
     Ok((id, unsafe { std::slice::from_raw_parts(start.cast(), words) }))
 }
@@ -321,6 +324,7 @@ pub(crate) fn mq_receive(queue: BorrowedFd<'_>) -> io::Result<(Vec<u8>, u32)> {
     };
     let length = usize::try_from(read).map_err(|_| io::Error::last_os_error())?;
     text.truncate(length);
+
     Ok((text, priority))
 }
 

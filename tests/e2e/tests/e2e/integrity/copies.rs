@@ -148,6 +148,7 @@ fn campaign_replica_survives_a_failing_target() -> Result<()> {
                 point,
                 FaultAction::Pause,
             )?;
+
             let name = cluster.migrate_with(TASK, &target, &["--downtime-budget", "5s"])?;
             pause.wait_reached()?;
             if fills_up {
@@ -155,6 +156,7 @@ fn campaign_replica_survives_a_failing_target() -> Result<()> {
             } else {
                 cluster.cut_power(&target)?;
             }
+
             drop(pause);
             ensure!(cluster.wait_for_migration(&name)?.phase == "aborted");
             wait_for_self_checks(cluster, 1)?;
@@ -167,6 +169,7 @@ fn campaign_replica_survives_a_failing_target() -> Result<()> {
             } else {
                 cluster.restore_power(&target)?;
             }
+
             wait::until_ok("the failover", 3 * WAIT_TIMEOUT, || {
                 let _too_early = cluster
                     .ctl(&["node", "off", &source])
@@ -177,8 +180,10 @@ fn campaign_replica_survives_a_failing_target() -> Result<()> {
                 );
                 Ok(())
             })?;
+
             cluster.restore_power(&source)?;
         }
+
         wait_for_snapshot(cluster)
     })
 }

@@ -17,6 +17,7 @@ pub(super) fn conditions(process: &ProcessFacts, facts: &ContainerFacts) -> Vec<
         process.has_many_signals.then_some(ProcessCondition::QueuedSignals(QUEUED_SIGNALS_MAX)),
         no_descriptors(process),
     ];
+
     let of_descriptors = process.descriptors.iter().flat_map(|fd| {
         [
             deleted_watch(fd, facts),
@@ -42,6 +43,7 @@ fn deleted_watch(inotify: &Descriptor, facts: &ContainerFacts) -> Option<Process
     if inotify.watched.is_empty() {
         return None;
     }
+
     // A watch reports the mount's device. On overlayfs, stat(2) may report a different one.
     let is_watched = |fd: &&Descriptor| {
         let mount = facts.mounts.iter().find(|mount| mount.id == fd.mount);

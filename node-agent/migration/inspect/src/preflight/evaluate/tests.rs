@@ -69,6 +69,7 @@ fn unsupported_descriptors_block() {
     for carried in ["/etc/hosts", "pipe:[1]", "anon_inode:[eventpoll]", "anon_inode:inotify"] {
         check_descriptor(open(carried), None);
     }
+
     for (refused, says) in [
         (
             "anon_inode:[io_uring]",
@@ -81,11 +82,13 @@ fn unsupported_descriptors_block() {
     ] {
         check_descriptor(open(refused), Some(says));
     }
+
     let semaphore = Descriptor { is_semaphore: true, ..open("anon_inode:[eventfd]") };
     check_descriptor(
         semaphore,
         Some("process 5 (prog) uses an eventfd created with EFD_SEMAPHORE (fd 3): have"),
     );
+
     let elsewhere = |link| Descriptor { mount: 3, ..open(link) };
     check_descriptor(elsewhere("/dev/pts/4"), Some("/dev/pts/4 open (fd 3), which is outside"));
     check_descriptor(elsewhere("/memfd:jit (deleted)"), None);
@@ -104,6 +107,7 @@ fn unsupported_devices_block() {
         let device = Some(Device { block: false, major, minor });
         check_descriptor(Descriptor { device, ..open(link) }, says);
     }
+
     let pressure = |flags| Descriptor { flags, ..open("/proc/pressure/memory") };
     check_descriptor(pressure(libc::O_RDONLY), None);
     check_descriptor(pressure(libc::O_RDWR), Some("pressure trigger"));
@@ -117,6 +121,7 @@ fn unlinked_files_are_counted_once() {
     let all =
         vec![open("/etc/hosts"), gone("/tmp/a (deleted)", 5), gone("/memfd:jit (deleted)", 70)];
     let ContainerFacts { mut processes, .. } = container(all);
+
     let mapping = Mapping {
         link: "/tmp/a (deleted)".into(),
         inode: 1,
@@ -126,11 +131,13 @@ fn unlinked_files_are_counted_once() {
     };
     processes[0].mappings.push(mapping);
     processes[0].descriptors.push(gone("/tmp/b (deleted)", 300));
+
     for (link, storage) in
         [("/a", Storage::Tmpfs), ("/b", Storage::HugePages), ("/c", Storage::WritableLayer)]
     {
         processes[0].descriptors.push(Descriptor { storage, ..gone(link, 1 << 30) });
     }
+
     let expected = UnlinkedBytes {
         memory: 70 + (1 << 30),
         huge_pages: 1 << 30,
@@ -149,6 +156,7 @@ fn oversized_deleted_files_block() {
         gone((256 << 20) + 1),
         Some("the deleted file /tmp/big of 268435457 bytes, which exceeds"),
     );
+
     let mapping = |link: &str, deleted_bytes| Mapping {
         link: link.into(),
         inode: 1,
@@ -156,6 +164,7 @@ fn oversized_deleted_files_block() {
         storage: Storage::Other,
         device: None,
     };
+
     let mut facts = container(vec![gone(300 << 20)]);
     facts.processes[1].mappings = vec![
         mapping("/tmp/big (deleted)", Some(300 << 20)),
@@ -163,6 +172,7 @@ fn oversized_deleted_files_block() {
         mapping("/dev/zero (deleted)", Some(302 << 20)),
         mapping("anon_inode:[io_uring]", None),
     ];
+
     check(&facts, &["/tmp/big of", "/tmp/other of", "type io_uring mapped"]);
 }
 
@@ -179,6 +189,7 @@ fn unsupported_socket_types_block() {
     socket(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP, Some("GODEBUG=multipathtcp=0"));
     socket(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_SCTP, Some("a socket of"));
     socket(libc::AF_VSOCK, libc::SOCK_STREAM, 0, Some("a socket of"));
+
     let family = libc::AF_INET;
     let kind = libc::SOCK_STREAM;
     let protocol = libc::IPPROTO_TCP;
@@ -203,6 +214,7 @@ fn external_unix_peers_block() {
     let listener = UnixSocket { waiting: vec![50], ..UnixSocket::default() };
     let inside = [(3, 30), (4, 40), (5, 50), (6, 55), (7, 60), (8, 65)];
     let mut facts = container(inside.iter().map(|(fd, inode)| unix_socket(*fd, *inode)).collect());
+
     // A socket pair, a client queued at a listener in the container, a socket with a named external
     // peer, and a client queued at an external listener.
     let all = [
@@ -215,6 +227,7 @@ fn external_unix_peers_block() {
         (65, to(0)),
     ];
     facts.unix = BTreeMap::from(all);
+
     check(
         &facts,
         &[
@@ -233,12 +246,14 @@ fn unaccepted_connections_block() {
         has_ulp: false,
     });
     let mut facts = container(vec![Descriptor { file: (9, 33), socket, ..open("socket:[33]") }]);
+
     let address = ([0, 0, 0, 0], 80).into();
     facts.waiting = vec![
         AcceptQueue { address, connections: 4, inode: 33 },
         // This listener's process has already exited.
         AcceptQueue { address, connections: 1, inode: 34 },
     ];
+
     check(&facts, &["process 5 (prog) is not accepting 4 pending connections on 0.0.0.0:80"]);
 }
 
@@ -248,12 +263,14 @@ fn external_file_locks_block() {
         let line = format!("1: FLOCK  ADVISORY  WRITE {holder} 08:00:{inode} 0 EOF");
         locks::LockEntry::parse(&line).expect("a lock")
     };
+
     // Process 4002 has exited, and the container's process inherited its lock.
     let inherited = lock(4002, 80);
     let file = inherited.file;
     let mut facts =
         container(vec![Descriptor { file, locks: vec![inherited], ..open("/data/db.lock") }]);
     facts.locks = vec![lock(105, 80), lock(4000, 81), lock(4001, 80), inherited];
+
     check(&facts, &["has /data/db.lock open, which is locked by host process 4001"]);
 }
 
@@ -280,6 +297,7 @@ fn unprovided_mounts_block() {
         kind: kind.into(),
         device: device.into(),
     };
+
     let mounted = [
         mount(1, "/", "overlay", "0:40"),
         mount(2, "/proc", "proc", "0:41"),
@@ -289,5 +307,6 @@ fn unprovided_mounts_block() {
     ];
     let found = mounts(&mounted, &[PathBuf::from("/data")]);
     assert_eq!(found, [Blocker::Mount { path: "/mnt".into(), kind: "nfs4".into() }]);
+
     assert_eq!(mounts(&mounted, &[]).len(), 3);
 }

@@ -24,6 +24,7 @@ impl MemoryBudget {
         if self.0 <= FACTS_BYTES_MAX {
             return Ok(());
         }
+
         let mib = FACTS_BYTES_MAX >> 20;
         Err(io::Error::other(format!(
             "the container has too many file descriptors and memory mappings to inspect: the list \

@@ -93,6 +93,7 @@ pub(super) fn descriptors(
         let Some(fd) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
             continue;
         };
+
         // Skip descriptors that were closed since they were listed.
         let (Ok(link), Ok(meta)) = (fs::read_link(entry.path()), fs::metadata(entry.path())) else {
             continue;
@@ -103,6 +104,7 @@ pub(super) fn descriptors(
             .then(|| bounded::read_to_string(base.join("fdinfo").join(entry.file_name())));
         let info = info.and_then(Result::ok).unwrap_or_default();
         budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
+
         let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
         let named = is_socket.then(|| named_socket_facts(&entry.path())).flatten();
         let needs_options = match access {
@@ -111,12 +113,14 @@ pub(super) fn descriptors(
             }
             SocketAccess::ByName => false,
         };
+
         let duplicate = if needs_options {
             duplicate_socket(&owner, fd, &entry.path(), meta.ino())?
         } else {
             None
         };
         let duplicate = duplicate.as_ref();
+
         // The descriptor number may have been reused for a non-socket by now.
         let socket = duplicate.and_then(|socket| socket_facts(socket).ok()).or(named);
         found.push(Descriptor {
@@ -145,6 +149,7 @@ pub(super) fn descriptors(
             locks: locks::LockEntry::parse_fdinfo(&info).collect(),
         });
     }
+
     Ok(found)
 }
 

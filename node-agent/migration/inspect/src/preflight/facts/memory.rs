@@ -33,10 +33,12 @@ impl MemoryUsage {
         let Ok(rollup) = fs::read_to_string(base.join("smaps_rollup")) else {
             return Self::from(status, ["RssAnon:", "RssFile:", "RssShmem:"]);
         };
+
         let memory = Self::from(&rollup, ["Anonymous:", "Pss_File:", "Pss_Shmem:"]);
         if memory.shared_bytes == 0 {
             return memory;
         }
+
         let each = bounded::read_to_string(base.join("smaps")).unwrap_or_default();
         Self { anon_shared_bytes: anon_shared_pss(&each).min(memory.shared_bytes), ..memory }
     }
@@ -173,6 +175,7 @@ mod tests {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
+
         let mut line = String::new();
         BufReader::new(parent.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         let own = |pid: &str| MemoryUsage::of(Path::new(&format!("/proc/{pid}")), "").own_bytes;
@@ -180,6 +183,7 @@ mod tests {
         let its = own(line.trim());
         drop(parent.stdin.take());
         parent.wait().unwrap();
+
         assert!(ours >= 16 << 20 && its >= 16 << 20, "{ours} and {its}");
     }
 
@@ -191,6 +195,7 @@ mod tests {
         let expected = Some(PathBuf::from("/sys/fs/cgroup/memory/dray/web-0"));
         assert_eq!(dir("5:freezer:/dray/web-0\n4:memory:/up/dray/web-0\n0::/\n"), expected);
         assert_eq!(dir("0::/dray/web-0\n"), None);
+
         let here = tempfile::tempdir().unwrap();
         let limit = |text: &str| {
             fs::write(here.path().join("memory.max"), text).unwrap();

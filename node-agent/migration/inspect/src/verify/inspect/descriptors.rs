@@ -50,12 +50,14 @@ pub(super) fn record(
         let link = links.link(&name)?;
         let numbered = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
         let namespace = namespace(dir, &link);
+
         into.record(
             Row::Descriptors,
             holder.subject(),
             OBJECT,
             numbered.or(namespace.as_deref()).unwrap_or(&link),
         );
+
         // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless of
         // the descriptor's actual flag.
         let lasting = if link.starts_with("/dev/pts/") {
@@ -66,6 +68,7 @@ pub(super) fn record(
         if link == ProcDir::DELETED {
             tmpfiles::record(process, fd, into)?;
         }
+
         let info = infos.read(&name)?;
         let stat = links.stat(&name)?;
         let file = OpenFile { link: &link, stat: &stat, info: &info };
@@ -75,6 +78,7 @@ pub(super) fn record(
             objects.extend(OpenObject::of(holder, &link, &info, stat));
         }
     }
+
     Ok(objects)
 }
 
@@ -153,6 +157,7 @@ fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snap
             _ => {}
         }
     }
+
     flags
 }
 
@@ -177,6 +182,7 @@ fn record_inotify(subject: FactSubject, watch: &str, into: &mut Snapshot) {
     let mask = fields.find_map(|field| u32::from_str_radix(field.strip_prefix("mask:")?, 16).ok());
     // CRIU loses `IN_EXCL_UNLINK`, which only suppresses some events. .NET always sets it.
     let mask = mask.unwrap_or(0) & !libc::IN_EXCL_UNLINK;
+
     into.record(
         Row::Events,
         subject,

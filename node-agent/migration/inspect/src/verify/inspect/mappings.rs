@@ -61,6 +61,7 @@ pub(super) fn record(
             "mapped",
         );
     }
+
     for mapping in compared(container.side, all) {
         into.record(
             Row::Mappings,
@@ -69,6 +70,7 @@ pub(super) fn record(
             &mapping,
         );
     }
+
     Ok(())
 }
 
@@ -81,12 +83,14 @@ impl FileNameCache {
                 let (name, stat) = dir.mapped(&format!("map_files/{start:x}-{end:x}"))?;
                 names.insert(path, (base_name(&name).into(), stat));
             }
+
             let file = names
                 .get(&path)
                 .map(|(name, _)| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
             let is_kernel_owned = path == 0 && flags & DONT_EXPAND != 0;
             Ok(Mapping { start, end, flags: flags & compared, file, is_kernel_owned })
         };
+
         listed.iter().map(named).collect()
     }
 
@@ -127,6 +131,7 @@ fn parse(smaps: &str) -> Vec<vmas::Vma> {
             generation: None,
         }
     };
+
     let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:")).map(bits);
     let all = smaps.lines().filter_map(MapsLine::parse).zip(flags).map(vma);
     // Skip `[vsyscall]`, which is at a kernel address.
@@ -171,6 +176,7 @@ impl fmt::Display for Mapping {
             0 => write!(f, "{}K", (self.end - self.start) >> 10)?,
             _ => f.write_str("a stack")?,
         }
+
         let set = VM_FLAG_NAMES
             .iter()
             .enumerate()
@@ -178,6 +184,7 @@ impl fmt::Display for Mapping {
         for (_, flag) in set {
             f.write_str(" ").and(f.write_str(flag))?;
         }
+
         self.file.iter().try_for_each(|(name, offset)| write!(f, " {name}+{offset:x}"))
     }
 }
@@ -199,6 +206,7 @@ mod tests {
             ("rd", None),
             ("rd wf", None),
         ];
+
         let all = (0..).step_by(0x1000).zip(parts).map(|(start, (flags, offset))| Mapping {
             start,
             end: start + 0x1000,
@@ -230,6 +238,7 @@ mod tests {
             compared(side, all.into()).iter().map(Mapping::to_string).collect::<Vec<_>>()
         };
         assert_eq!(render(Side::Source, false), render(Side::Target, true));
+
         assert_eq!(render(Side::Source, true), ["8K rd wr"]);
     }
 
@@ -244,6 +253,7 @@ mod tests {
             .spawn()
             .unwrap();
         shell.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
         let dir = ProcDir::of(shell.id().cast_signed()).unwrap();
         let both =
             [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
@@ -252,6 +262,7 @@ mod tests {
         let code = format!("rd ex {}+", base_name(&dir.mapped("exe").unwrap().0));
         shell.wait().unwrap();
         assert_eq!(quick, slow);
+
         assert!(quick.iter().any(|mapping| mapping.to_string().contains(&code)), "{quick:?}");
     }
 }

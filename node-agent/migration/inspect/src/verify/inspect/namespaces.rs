@@ -31,11 +31,13 @@ pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
         directory(container.init, path)
             .map_or(Ok(()), |dir| record_files(path, &dir, &mut seen))?;
     }
+
     ipc::enter(container.init)?;
     let host = nix::unistd::gethostname()?;
     seen.record_namespace("the host name", host.as_encoded_bytes().escape_ascii());
     ipc::record(&mut seen)?;
     semaphores::record(container, &mut seen)?;
+
     Ok(seen)
 }
 
@@ -64,5 +66,6 @@ fn record_files(path: &str, dir: &OwnedFd, into: &mut Snapshot) -> io::Result<()
         let name = entry.file_name().to_bytes().escape_ascii();
         into.record_namespace(format_args!("{path}/{name}"), what);
     }
+
     Ok(())
 }

@@ -94,6 +94,7 @@ impl OpenObject {
             FileType::RegularFile if stat.st_nlink == 0 => ObjectKind::Deleted,
             _ => return None,
         };
+
         Some(Self { holder, stat, kind })
     }
 
@@ -137,6 +138,7 @@ pub(super) fn record(
         ];
         into.record(Row::Owners, subject, "user, group and mode", join_values(owner));
     }
+
     match object.kind {
         ObjectKind::Socket => sockets::record(object, &fd, context, into)?,
         // Skip the stdio pipes, which the shim drains and fills.
@@ -146,6 +148,7 @@ pub(super) fn record(
             into.record(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(&fd)?);
             let has_ended =
                 events(fd.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
+
             into.record(
                 Row::Queues,
                 subject,
@@ -172,6 +175,7 @@ pub(super) fn record(
         }
         ObjectKind::Inotify => {}
     }
+
     Ok(())
 }
 
@@ -186,6 +190,7 @@ fn record_terminal(subject: FactSubject, terminal: &OwnedFd, into: &mut Snapshot
         modes.local_modes.bits(),
     ];
     into.record(Row::Terminals, subject, "the set of modes", join_values(bits));
+
     into.record(
         Row::Terminals,
         subject,

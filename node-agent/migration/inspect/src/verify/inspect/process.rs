@@ -54,16 +54,19 @@ pub(super) fn record(
     for name in ["oom_score_adj", "personality"] {
         into.record(Row::Scheduling, subject, name, dir.read(name)?.trim());
     }
+
     // The file doesn't exist on kernels without core dump support.
     if let Some(filter) =
         dir.read(COREDUMP_FILTER).ok().filter(|filter| filter.trim() != DEFAULT_COREDUMP_FILTER)
     {
         into.record(Row::Tuning, subject, COREDUMP_FILTER, filter.trim());
     }
+
     for (resource, name) in (0..).zip(LIMITS) {
         let [soft, hard] = sched::limit(process.pid, resource, None)?;
         into.record(Row::Limits, subject, name, format_args!("{soft} {hard}"));
     }
+
     record_stat(container, subject, &dir.read("stat")?, into);
     record_timers(subject, &dir.read("timers")?, into);
     record_children(container, subject, dir, into)
@@ -77,6 +80,7 @@ fn record_stat(container: &Container, subject: FactSubject, stat: &str, into: &m
     if foreground != 0 {
         into.record(Row::Terminals, subject, "the group in the foreground", foreground);
     }
+
     into.record(
         Row::Mappings,
         subject,

@@ -64,17 +64,21 @@ pub(super) fn record(
             record_process(container, FactSubject::Process(process.id), &status, into)?;
             record_dumpable(container, FactSubject::Process(process.id), (&dir, &status), into)?;
         }
+
         let subject = FactSubject::Thread(process.id, status.innermost("NSpid"));
         record_status(container, subject, &status, into)?;
         if container.side == Side::Target || !is_in_sigmask_syscall(&dir)? {
             into.record(Row::Signals, subject, "SigBlk", status.get("SigBlk"));
         }
+
         let cpus = sched_getaffinity(Pid::from_raw(tid))?;
         if container.side == Side::Target || cpus != all_cpus {
             into.record(Row::Tuning, subject, CPU_AFFINITY, join_values(members(&cpus)));
         }
+
         record_scheduling(tid, subject, &dir, into)?;
     }
+
     Ok(())
 }
 
@@ -87,15 +91,18 @@ fn record_process(
     for &(row, name) in PROCESS_FIELDS.iter() {
         into.record(row, subject, name, status.get(name));
     }
+
     into.record(
         Row::Processes,
         subject,
         "the parent",
         container.id_of(status.innermost("PPid").cast_signed()),
     );
+
     into.record(Row::Processes, subject, "the process group", status.innermost("NSpgid"));
     into.record(Row::Processes, subject, "the session", status.innermost("NSsid"));
     record_pending_signals(subject, status.bits("ShdPnd")?, into);
+
     Ok(())
 }
 
@@ -124,11 +131,13 @@ fn record_status(
     for &(row, name) in THREAD_FIELDS.iter() {
         into.record(row, subject, name, status.get(name));
     }
+
     for (name, map) in
         [("Uid", &container.users), ("Gid", &container.groups), ("Groups", &container.groups)]
     {
         into.record(Row::Credentials, subject, name, inside(status.get(name), map));
     }
+
     record_pending_signals(subject, status.bits("SigPnd")?, into);
     Ok(())
 }
@@ -171,12 +180,15 @@ fn record_scheduling(
         "nice",
         rustix::process::getpriority_process(Pid::from_raw(tid))?,
     );
+
     if let Some(priority) = sched::io_priority(tid)? {
         into.record(Row::Tuning, subject, IO_PRIORITY, priority);
     }
+
     let slack = dir.read(TIMER_SLACK)?;
     if slack.trim() != DEFAULT_TIMER_SLACK_NS {
         into.record(Row::Tuning, subject, TIMER_SLACK, slack.trim());
     }
+
     Ok(())
 }

@@ -53,6 +53,7 @@ impl FaultServer<'_> {
         let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default().min(self.buffer.len());
         let buffer = &mut self.buffer[..bytes];
         self.store.read(extent.offset, buffer).map_err(ServeError::Store)?;
+
         let end = extent.span.start + bytes as u64;
         let mut start = extent.span.start;
         let mut outcome = FillOutcome::Filled;
@@ -69,12 +70,14 @@ impl FaultServer<'_> {
             self.stats.pages += done / PAGE_BYTES;
             outcome = result;
         }
+
         let filled = Span { start: extent.span.start, end: start };
         client.space.mark_done(filled);
         if !client.shares_store && !filled.is_empty() {
             let bytes = usize::try_from(filled.bytes()).unwrap_or_default();
             self.store.discard(extent.offset, bytes).map_err(ServeError::Store)?;
         }
+
         self.check_out_of_memory(outcome)?;
         Ok(outcome)
     }

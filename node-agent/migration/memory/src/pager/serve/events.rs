@@ -44,15 +44,18 @@ impl FaultServer<'_> {
             .map(|client| PollFd::from_borrowed_fd(client.uffd.as_fd(), wanted(client)))
             .collect();
         fds.extend(self.fetcher.poll_fds());
+
         let count = match poll(&mut fds, Some(&pause.time())) {
             Ok(count) => count,
             Err(Errno::INTR) => 0,
             Err(errno) => return Err(ServeError::ReadEvents(errno.into())),
         };
+
         let clients = self.clients.len();
         let is_ready = |at: &usize| self.clients[*at].stuck || !fds[*at].revents().is_empty();
         let ready: Vec<usize> = (0..clients).filter(is_ready).collect();
         drop(fds);
+
         if count == 0 && pause == PollTimeout::Long {
             // The pager is idle, so rescan the remaining pages from the start.
             for client in self.clients.iter_mut().filter(|client| client.is_cursor_stale) {
@@ -60,10 +63,12 @@ impl FaultServer<'_> {
                 client.is_cursor_stale = false;
             }
         }
+
         self.fetched = self.fetcher.receive(&self.store)?;
         for client in self.clients.iter_mut() {
             client.is_cursor_stale |= !self.fetched.is_empty();
         }
+
         ready.into_iter().try_for_each(|at| self.read(at))
     }
 
@@ -88,6 +93,7 @@ impl FaultServer<'_> {
         let client = &mut self.clients[at];
         client.is_cursor_stale |=
             matches!(message, UffdEvent::Remapped { .. } | UffdEvent::Unmapped(_));
+
         match message {
             UffdEvent::Fault { address } => drop(client.faults.insert(address)),
             UffdEvent::Removed(span) => client.space.apply(MappingChange::Removed(span)),
@@ -104,6 +110,7 @@ impl FaultServer<'_> {
                 let space = client.space.clone();
                 let cursor = client.cursor;
                 let is_cursor_stale = client.is_cursor_stale;
+
                 self.clients.push(Client {
                     cursor,
                     is_cursor_stale,

@@ -61,6 +61,7 @@ impl Sections<'_> {
                 }
             }
         }
+
         Some(())
     }
 

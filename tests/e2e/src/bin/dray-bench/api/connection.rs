@@ -50,6 +50,7 @@ pub(super) fn apply_request(name: &str, replicas: u32, version: u64) -> wire::Ap
     let container =
         wire::Container { name: "main".into(), image: "busybox:1".into(), ..Default::default() };
     let template = wire::Template { containers: vec![container], ..Default::default() };
+
     let spec = wire::WorkloadSpec {
         replicas: Some(replicas),
         template: Some(template),

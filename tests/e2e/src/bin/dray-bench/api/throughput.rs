@@ -74,6 +74,7 @@ pub(super) async fn measure(schedulers: &Servers, report: &mut BenchReport) -> R
     let mut dray = clients(schedulers, None).await?;
     let value = write(&dray[0].channel, "sample", 0).await?.encode_to_vec();
     report.add("api.value", "B", f64::from(u32::try_from(value.len())?));
+
     let members = EtcdCluster::start_with_tls();
     let mut etcd = match &members {
         Ok(members) => {
@@ -85,6 +86,7 @@ pub(super) async fn measure(schedulers: &Servers, report: &mut BenchReport) -> R
             Vec::new()
         }
     };
+
     for (name, case) in CASES {
         let mut ours = Samples::default();
         let mut theirs = Samples::default();
@@ -94,11 +96,14 @@ pub(super) async fn measure(schedulers: &Servers, report: &mut BenchReport) -> R
                 theirs.take_turn(&mut etcd, case).await?;
             }
         }
+
         let [rates, latencies] = [&theirs.per_s, &theirs.latencies_ms]
             .map(|values| [BaselineSamples { name: "etcd", values }]);
         report.add_compared(&format!("api.{name}.per_s"), "1/s", median(&ours.per_s), &rates);
+
         report.add_percentiles(&format!("api.{name}"), &ours.latencies_ms, &latencies);
     }
+
     Ok(())
 }
 
@@ -200,12 +205,14 @@ impl Client {
             .header("content-type", "application/json");
         let (head, body) = self.channel.clone().oneshot(request.body(body)?).await?.into_parts();
         let text = body.collect().await?.to_bytes();
+
         ensure!(
             head.status.is_success(),
             "{verb} {path}: {}: {}",
             head.status,
             String::from_utf8_lossy(&text)
         );
+
         Ok(())
     }
 }

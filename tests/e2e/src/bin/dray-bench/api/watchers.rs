@@ -101,6 +101,7 @@ async fn start(connect: impl Fn() -> Result<Channel>, version: u64) -> Result<Ve
             );
         }
     }
+
     until_all_see(&mut watches, version).await?;
     Ok(watches)
 }

@@ -82,6 +82,7 @@ impl MigrationCase {
         } else {
             format!("{}GiB", self.mib / 1024)
         };
+
         let rate = match self.rate {
             DirtyRate::Idle => "idle",
             DirtyRate::FiftyMegabytes => "50MBps",
@@ -114,6 +115,7 @@ impl MigrationCase {
             let max = if soft_dirty { 20.0 } else { 85.0 };
             bars.push(bar(LARGE_OVER_SMALLEST_METRIC.to_owned(), max, Breakdown::StepsVsSmallest));
         }
+
         let over = |share| {
             bar(
                 format!("migrate.stall_over_freeze.{name}.{share}"),
@@ -124,6 +126,7 @@ impl MigrationCase {
         bars.extend(["p50", "p99"].map(over));
         bars.push(bar(format!("agent.memory.{name}"), 30.0, Breakdown::Memory));
         bars.push(bar(format!("shim.memory.{name}"), 2.0, Breakdown::Memory));
+
         bars
     }
 
@@ -158,6 +161,7 @@ mod tests {
                 .find(|bar| bar.metric == figure)
                 .map(|bar| bar.max)
         };
+
         for (case, figure, expected) in [
             (MigrationCase::SMALLEST, "migrate.stall.16MiB.idle.unlimited.p50", Some(60.0)),
             (MigrationCase::SMALLEST, "migrate.stall.16MiB.idle.unlimited.p99", Some(150.0)),
@@ -173,6 +177,7 @@ mod tests {
         ] {
             assert_eq!(most(case, false, figure), expected, "{figure}");
         }
+
         assert_eq!(most(MigrationCase::LARGE, true, LARGE_OVER_SMALLEST_METRIC), Some(20.0));
     }
 

@@ -87,11 +87,13 @@ fn migrate(cluster: &Cluster, target: &str) -> Result<Migration> {
             cluster.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
         if new.is_some() { Ok(new) } else { followed.map(|_| None) }
     })?;
+
     ensure!(
         migration.phase == "cleaned",
         "migration ended in phase {}: {}",
         migration.phase,
         migration.failure
     );
+
     Ok(migration)
 }

@@ -46,6 +46,7 @@ impl ClusterMemory {
             process.arguments.iter().any(|argument| argument == "--instance-dir")
                 && process.arguments.iter().any(below)
         });
+
         Ok(ClusterMemory {
             agents: cluster.node_names().into_iter().map(agent).collect::<Result<_>>()?,
             shims: shims
@@ -82,6 +83,7 @@ fn parse(status: &str, who: &str) -> Option<MemoryUsage> {
         let line = status.lines().find_map(|line| line.strip_prefix(key))?;
         Some(line.split_whitespace().next()?.parse::<f64>().ok()? / 1024.0)
     };
+
     Some(MemoryUsage {
         label: who.to_owned(),
         resident: mib("VmRSS:")?,

@@ -54,6 +54,7 @@ impl MigrationSamples {
                 break;
             }
         }
+
         samples.processes = ClusterMemory::of(scene.cluster)?;
         Ok(samples)
     }
@@ -68,9 +69,11 @@ impl MigrationSamples {
         self.downtimes_over_freezes.push(stall - freeze);
         self.totals.push(millis(total_us));
         self.sent_by_memory.push(bytes / float(migration.memory_bytes.max(1)));
+
         if let Some(link) = link.and_then(bytes_per_second) {
             self.throughput_by_link.push(bytes / (float(total_us) / 1e6) / link);
         }
+
         self.throughput.extend(
             migration
                 .rounds
@@ -78,6 +81,7 @@ impl MigrationSamples {
                 .map(|round| float(round.sent_bytes) / float(round.took_us) / 1e3),
         );
         self.steps.add(&migration);
+
         self.soft_dirty = migration.params.dirty_tracking == "softDirty";
     }
 

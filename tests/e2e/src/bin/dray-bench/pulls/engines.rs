@@ -43,6 +43,7 @@ impl Engine {
              {0}/podman --runroot {0}/run --tmpdir {0}/tmp",
             dir.display()
         );
+
         Engine::new(
             cluster,
             dir.join("podman"),
@@ -60,6 +61,7 @@ impl Engine {
             format!("docker {socket}"),
             "--network none".into(),
         )?;
+
         // Docker needs a pure cgroup v1 or v2 tree, so mount one in a private mount namespace.
         let script = format!(
             "umount -R /sys/fs/cgroup; mount -t cgroup2 cgroup2 /sys/fs/cgroup
@@ -68,10 +70,12 @@ impl Engine {
             dir.display(),
             registry.address
         );
+
         let mut daemon = Command::new("unshare");
         daemon.args(["--mount", "sh", "-c", &script]).stdout(Stdio::null()).stderr(Stdio::null());
         engine.daemon = Some(in_netns(&engine.netns, || Ok(daemon.spawn()?))?);
         wait::until_ok("dockerd to respond", ENGINE_TIMEOUT, || engine.call("version"))?;
+
         Ok(engine)
     }
 

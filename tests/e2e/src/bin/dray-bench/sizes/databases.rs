@@ -53,6 +53,7 @@ pub(super) fn shared_buffers(case: &mut Case<'_>) -> Result<()> {
             under_pgbench(cluster, task, pgbench_flags, || migrate(cluster, task, flags))
         })?;
     }
+
     Ok(())
 }
 
@@ -77,6 +78,7 @@ pub(super) fn warm_start(case: &mut Case<'_>) -> Result<()> {
         println!("{before} transactions before, {after} after");
         ratios.push(after / before);
     }
+
     case.add("throughput", "times", &ratios);
     Ok(())
 }
@@ -103,6 +105,7 @@ pub(super) fn to_replica(case: &mut Case<'_>) -> Result<()> {
             Ok(sample)
         })
     })?;
+
     case.add("sent", "MiB", &sent);
     case.add("read_with_warm_up", "MiB", &read);
     Ok(())

@@ -50,6 +50,7 @@ pub(super) fn record(
         KIND,
         join_values([socket.family, socket.kind, socket.protocol]),
     );
+
     options::record(&socket, subject, context.container.side, into);
     if socket.family == libc::AF_UNIX {
         peers::record(&socket, subject, context.container, into)?;
@@ -88,6 +89,7 @@ fn record_unix(
     if let Some(peer) = known.peer.and_then(|peer| context.sockets.get(&peer)) {
         into.record(Row::Sockets, subject, "the descriptor at the other end", peer);
     }
+
     // An accepted connection loses its listener's address, as documented in the compatibility
     // table.
     if let Some(name) = known
@@ -98,6 +100,7 @@ fn record_unix(
         into.record(Row::Sockets, subject, "the address", name.escape_debug());
         socket_files::record(socket.fd, subject, context.container.init, into);
     }
+
     if socket.listens {
         into.record(Row::Sockets, subject, BACKLOG, known.backlog);
         // The agent freezes when no client is waiting to be accepted. If one slipped in, the server
@@ -110,8 +113,10 @@ fn record_unix(
                 "known",
             );
         }
+
         return Ok(());
     }
+
     // Poll as well, because an empty datagram has no bytes to count.
     record_events(socket, &[INPUT], subject, into)?;
     if socket.kind != libc::SOCK_STREAM && into.value(Row::Queues, subject, INPUT.1).is_some() {
@@ -119,6 +124,7 @@ fn record_unix(
         let count = holder.unread_datagrams(object.holder.fd)?;
         into.record(Row::Queues, subject, "the number of unread datagrams", count);
     }
+
     record_unread(socket, subject, into)
 }
 
@@ -165,6 +171,7 @@ fn record_tcp(
         _ if side == Side::Target => record_addresses((own, peer), subject, into),
         _ => {}
     }
+
     Ok(())
 }
 
