@@ -381,8 +381,12 @@ fn campaign_flooding_tenant_hurts_nobody() -> Result<()> {
             if round == 3 {
                 cluster.restart(&cluster.leader()?)?;
             }
-            let applies = time_applies(&victim, tenth)?;
-            memory_mib.push(lasting_mib(cluster, &schedulers)?);
+            let (applies, memory) = std::thread::scope(|scope| {
+                let memory = scope.spawn(|| mean_mib(cluster, &schedulers, tenth));
+                (time_applies(&victim, tenth), memory.join().expect("sampling doesn't panic"))
+            });
+            let applies = applies?;
+            memory_mib.push(memory?);
             eprintln!("flooded: {applies}; the schedulers have {} MiB", memory_mib[round]);
         }
 
@@ -430,19 +434,22 @@ fn time_applies(user: &User<'_>, duration: Duration) -> Result<String> {
     Ok(format!("apply takes {median:.0?}, and {slow:.0?} at the 95th percentile"))
 }
 
-/// Returns the least that the daemons have together within two seconds, which leaves out the
-/// requests in progress.
-fn lasting_mib(cluster: &Cluster, daemons: &[&str]) -> Result<u64> {
-    let mut least = u64::MAX;
-    for _ in 0..10 {
-        let total = daemons.iter().map(|name| resident_mib(cluster, name)).sum::<Result<u64>>()?;
-        least = least.min(total);
-        std::thread::sleep(Duration::from_millis(200));
+/// Returns what the daemons have together on average. Single samples differ by up to a factor of
+/// two, with the requests in progress and the length of the log.
+fn mean_mib(cluster: &Cluster, daemons: &[&str], duration: Duration) -> Result<u64> {
+    let pids = daemons.iter().map(|name| cluster.pid(name)).collect::<Result<Vec<_>>>()?;
+    let samples = duration.as_secs().max(1);
+
+    let mut total = 0;
+    for _ in 0..samples {
+        total += pids.iter().map(resident_mib).sum::<Result<u64>>()?;
+        std::thread::sleep(Duration::from_secs(1));
     }
-    Ok(least)
+
+    Ok(total / samples)
 }
 
-fn resident_mib(cluster: &Cluster, daemon: &str) -> Result<u64> {
-    let pages = std::fs::read_to_string(format!("/proc/{}/statm", cluster.pid(daemon)?))?;
+fn resident_mib(pid: impl std::fmt::Display) -> Result<u64> {
+    let pages = std::fs::read_to_string(format!("/proc/{pid}/statm"))?;
     Ok(pages.split(' ').nth(1).context("statm is too short")?.parse::<u64>()? / 256)
 }
