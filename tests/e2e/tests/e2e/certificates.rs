@@ -121,10 +121,19 @@ fn revocation_ends_a_transfer_between_agents() -> Result<()> {
         ])?;
 
         let slow = BandwidthLimit::all(cluster, "4mbit")?;
+        let target = cluster.member("node-2")?.listen().to_string();
         cluster.migrate("redis-0", "node-2")?;
         wait::until_ok("pre-copy", WAIT_TIMEOUT, || {
             let migration = cluster.migrations()?.pop().context("no migration")?;
             ensure!(migration.phase == "preCopy", "{migration:?}");
+
+            // The source reports that phase before it has connected. A handshake sends less.
+            let sockets =
+                cluster.ctl(&["local", "exec", "node-1", "ss", "-Hti", "dst", &target])?;
+            let mut acknowledged = sockets
+                .split_whitespace()
+                .filter_map(|word| word.strip_prefix("bytes_acked:")?.parse::<u64>().ok());
+            ensure!(acknowledged.any(|bytes| bytes > 10_000), "nothing was sent: {sockets}");
             Ok(())
         })?;
 
