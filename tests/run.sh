@@ -45,6 +45,9 @@ row building 7 0
 tier 'unit and crate tests' 3 'not (package(dray-sim) or package(dray-e2e))' --workspace --exclude dray-sim --exclude dray-e2e
 tier simulation 1 'package(dray-sim)' -p dray-sim
 # Excludes the `make programs` tests, whose images take minutes to build.
+# These tests wait for a good part of their time, so each pair of CPUs runs three.
+threads=$(($(nproc) * 3 / 2))
+export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$threads}
 tier 'end to end' 15 'package(dray-e2e)' -p dray-e2e --lib --bins --test e2e
 row total 26 0
 
