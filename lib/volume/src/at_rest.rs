@@ -37,7 +37,7 @@ impl ImageAtRest {
         })
     }
 
-    /// Skips the blocks that a replica has, like [`BlockSender::resync`] without a link.
+    /// Skips the blocks that a replica has, like [`crate::BlockSender::resync`] without a link.
     pub fn resync(&mut self, baseline: &mut impl Read) -> Result<(), SendError> {
         let (_, baseline) = BaselineReader::start(baseline, &self.path)?;
         self.dirty = baseline.compare(&self.image, self.size_bytes, |_| ())?;
