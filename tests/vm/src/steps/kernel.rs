@@ -124,7 +124,7 @@ fn kernel_tests(lab: &mut VmTestEnv) -> Result<String> {
 /// Returns the commands that run all tests of a binary. Slow binaries get one command per test, to
 /// stay within the timeout.
 fn test_commands(lab: &VmTestEnv, binary: &str) -> Result<Vec<String>> {
-    if !["runtime-migrate", "checkpoint-pager", "volume-volume"].contains(&binary) {
+    if !["runtime-migrate", "migration-pager", "volume-volume"].contains(&binary) {
         return Ok(vec![binary.to_owned()]);
     }
     let listed =
