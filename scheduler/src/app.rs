@@ -72,6 +72,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let pull = api.clone().puller();
 
     let services = Services {
+        api: api.clone(),
         cluster: cluster.clone(),
         sessions: sessions.clone(),
         transfers: transfers.clone(),

@@ -47,6 +47,8 @@ const LISTEN_BACKLOG: u32 = 4096;
 pub struct Services {
     /// The replicated cluster state.
     pub cluster: Cluster,
+    /// The user API, which the listeners share with the controllers.
+    pub api: Api,
     pub audit: AuditLog,
     /// The registry of agent sessions.
     pub sessions: SessionRegistry,
@@ -54,7 +56,7 @@ pub struct Services {
     pub transfers: ProgressTracker,
     /// The service that streams endpoint locations to nodes.
     pub endpoints: EndpointsService,
-    /// TLS credentials for serving and for calls to agents.
+    /// TLS credentials for serving.
     pub credentials: Credentials,
     /// The status that the gRPC health service returns.
     pub health: HealthReporter,
@@ -158,10 +160,7 @@ impl Services {
         let health = HealthServer::new(HealthService::from_health_reporter(self.health.clone()));
         builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
 
-        let cluster = self.cluster.clone();
-        let transfers = self.transfers.clone();
-        Api::new(cluster, self.credentials.clone(), transfers, self.audit.clone())
-            .add_to(&mut builder);
+        self.api.add_to(&mut builder);
 
         builder
     }
