@@ -14,7 +14,8 @@ use std::sync::Arc;
 pub(crate) use merge::merge;
 
 use crate::node::{
-    ComposeFile, Node, Result, SourceLocation, Value, display_path, normalize_path, suggestion,
+    ComposeFile, Node, Result, SourceLocation, Value, display_path, normalize_path, resolve_path,
+    suggestion,
 };
 use crate::report::Diagnostics;
 use crate::{ComposeOptions, Variables};
@@ -272,7 +273,7 @@ impl Reader<'_> {
         let files = paths(entry.find("path").unwrap_or(entry))?;
         let first =
             files.first().ok_or_else(|| entry.diagnostic("at least one file is required"))?;
-        let dir = entry.find("project_directory").map_or_else(|| dir_of(first), Node::path)?;
+        let dir = entry.find("project_directory").map_or_else(|| dir_of(first), resolve_path)?;
         let env_files = entry.find("env_file").map_or(Ok(Vec::new()), paths)?;
         let variables = with_files(self.variables, &env_files, &dir)?;
         let mut documents = Vec::new();
@@ -286,7 +287,7 @@ impl Reader<'_> {
 }
 
 fn extended_file(file: &Node) -> Result<Node> {
-    let path = file.path()?;
+    let path = resolve_path(file)?;
     Ok(parse(&path, &text(&path, &file.location)?, &dir_of(&path)?)?
         .into_iter()
         .next()
@@ -295,5 +296,5 @@ fn extended_file(file: &Node) -> Result<Node> {
 
 /// Parses a single path or a list of paths.
 fn paths(node: &Node) -> Result<Vec<PathBuf>> {
-    node.items().unwrap_or(std::slice::from_ref(node)).iter().map(Node::path).collect()
+    node.items().unwrap_or(std::slice::from_ref(node)).iter().map(resolve_path).collect()
 }

@@ -99,7 +99,7 @@ pub fn parse(text: &str) -> Vec<Result<Document, Vec<Problem>>> {
         Ok(trees) if trees.len() > DOCUMENTS_MAX => {
             let text = format!("more than {DOCUMENTS_MAX} documents; apply them in several parts");
             vec![Err(vec![Problem {
-                position: trees[DOCUMENTS_MAX].position,
+                position: trees[DOCUMENTS_MAX].location.value,
                 field: String::new(),
                 text,
             }])]
@@ -112,23 +112,23 @@ pub fn parse(text: &str) -> Vec<Result<Document, Vec<Problem>>> {
 impl Document {
     /// Returns where a field is written, or else its nearest parent.
     pub fn position_of(&self, field: &str) -> Position {
-        self.tree.position_of(field)
+        self.tree.nearest(field).location.key
     }
 }
 
 fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
     let mut problems = check_header(&mut tree);
-    let definition =
-        match read_definition(tree.get("kind").and_then(Node::text).unwrap_or_default(), &tree) {
-            Ok(definition) if problems.is_empty() => definition,
-            read => {
-                problems.extend(read.err().unwrap_or_default());
-                return Err(problems);
-            }
-        };
+    let kind = tree.text_at("kind").ok().flatten().unwrap_or_default();
+    let definition = match read_definition(kind, &tree) {
+        Ok(definition) if problems.is_empty() => definition,
+        read => {
+            problems.extend(read.err().unwrap_or_default());
+            return Err(problems);
+        }
+    };
 
     let locate = |Violation { field, problem }| Problem {
-        position: tree.position_of(&field),
+        position: tree.nearest(&field).location.key,
         field,
         text: problem,
     };
@@ -141,7 +141,7 @@ fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
 /// Checks that a document has an `apiVersion` and a known `kind`. Removes an unknown one, so that
 /// it is reported once.
 fn check_header(tree: &mut Node) -> Vec<Problem> {
-    let position = tree.position;
+    let position = tree.location.value;
     let tree::Value::Map(entries) = &mut tree.value else { return Vec::new() };
     let missing = ["apiVersion", "kind"]
         .into_iter()
@@ -151,13 +151,13 @@ fn check_header(tree: &mut Node) -> Vec<Problem> {
         .collect();
 
     let is_known = |node: &Node| {
-        KINDS.iter().any(|kind| node.text().is_some_and(|text| text.eq_ignore_ascii_case(kind)))
+        KINDS.iter().any(|kind| node.text().is_ok_and(|text| text.eq_ignore_ascii_case(kind)))
     };
     for (field, node) in
         entries.extract_if(.., |(key, node)| key == "kind" && !is_known(node)).take(1)
     {
         let text = unknown_value(&field, node.text().unwrap_or_default(), KINDS);
-        problems.push(Problem { position: node.position, field, text });
+        problems.push(Problem { position: node.location.value, field, text });
     }
 
     problems

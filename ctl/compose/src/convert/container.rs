@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::build_context::build_context;
 use super::units::{self, Converter};
 use super::{Context, ConvertStep, Service, copy_fields, mounts, objects, ports, sanitize_name};
-use crate::node::{Node, Result};
+use crate::node::{Node, Result, choice};
 use crate::{ImageBuild, Variables};
 
 pub(super) const STEPS: &[ConvertStep] = &[
@@ -90,7 +90,7 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
         let word = if policy.text()?.starts_with("every_") {
             "always"
         } else {
-            policy.choice(&PULL_POLICIES)?
+            choice(policy, &PULL_POLICIES)?
         };
         to.set("imagePullPolicy", policy.with_text(word));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Context, ConvertStep, Service, copy_fields, units};
 use crate::PROJECT_LABEL;
-use crate::node::{Node, Result};
+use crate::node::{Node, Result, choice};
 
 pub(super) const STEPS: &[ConvertStep] = &[kind, update, restart, stop, placement];
 
@@ -15,7 +15,7 @@ const ALL_AT_ONCE: u64 = 10_000;
 fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let node = service.node;
     let modes = [("replicated", "service"), ("global", "daemon"), ("replicated-job", "job")];
-    let kind = match node.find("deploy.mode").map_or(Ok("service"), |mode| mode.choice(&modes))? {
+    let kind = match node.find("deploy.mode").map_or(Ok("service"), |mode| choice(mode, &modes))? {
         "daemon" if service.runs_to_completion => {
             return Err(node.diagnostic(
                 "not supported: another service waits for this global service to complete",
@@ -49,12 +49,14 @@ fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result
         Ok(node.with_plain(Some(node.number()?).filter(|count| *count > 0).unwrap_or(ALL_AT_ONCE)))
     };
     let order = |node: &Node| {
-        Ok(node
-            .with_text(node.choice(&[("stop-first", "stopFirst"), ("start-first", "startFirst")])?))
+        Ok(node.with_text(choice(
+            node,
+            &[("stop-first", "stopFirst"), ("start-first", "startFirst")],
+        )?))
     };
 
     let action = |node: &Node| {
-        Ok(node.with_text(node.choice(&[("rollback", "rollback"), ("pause", "pause")])?))
+        Ok(node.with_text(choice(node, &[("rollback", "rollback"), ("pause", "pause")])?))
     };
     copy_fields(
         config,
@@ -99,7 +101,7 @@ fn short_restart(node: &Node) -> Result<Node> {
     ];
 
     let (word, retries) = node.text()?.split_once(':').unwrap_or((node.text()?, "0"));
-    let mut policy = node.with_keys(&[("mode", node.with_text(word).choice(&modes)?)]);
+    let mut policy = node.with_keys(&[("mode", choice(&node.with_text(word), &modes)?)]);
     if let retries @ 1.. = node.with_text(retries).number()? {
         policy.set("retries", node.with_plain(retries));
     }
@@ -115,7 +117,7 @@ fn long_restart(node: &Node) -> Result<Node> {
         ("unless-stopped", "always"),
         ("on-failure", "onFailure"),
     ];
-    let mode = node.find("condition").map_or(Ok("always"), |word| word.choice(&modes))?;
+    let mode = node.find("condition").map_or(Ok("always"), |word| choice(word, &modes))?;
     let mut policy = node.with_keys(&[("mode", mode)]);
 
     let delay = |node: &Node| {

@@ -209,7 +209,7 @@ fn check(node: &Node, section: &str, report: &mut Diagnostics) {
         (Value::Map(entries), None) => {
             entries.iter().for_each(|(_, value)| check(value, &each, report))
         }
-        (Value::Null | Value::Plain(_) | Value::Text(_), None) => {}
+        (Value::Missing | Value::Null | Value::Plain(_) | Value::Text(_), None) => {}
     }
 }
 

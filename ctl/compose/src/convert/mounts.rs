@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::build_context::build_context;
 use super::{Context, Service, copy_fields, is_external, sanitize_name, units};
-use crate::node::{Node, Result};
+use crate::node::{Node, Result, resolve_path};
 use crate::read::merge;
 
 /// Node disk space reserved for a volume that has no explicit size.
@@ -114,7 +114,7 @@ fn source<'a>(mount: &'a Node, service: &Node) -> Result<MountSource<'a>> {
 }
 
 fn bind_source(source: &Node, service: &Node) -> Result<MountSource<'static>> {
-    let path = source.path()?;
+    let path = resolve_path(source)?;
     let project = &source.location.file.dir;
     let is_in_project = path.starts_with(project) && project.parent().is_some();
     Ok(if source.text()?.starts_with('/') && !is_in_project {

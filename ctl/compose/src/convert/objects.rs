@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::{Context, Service, copy_fields, document, is_external, sanitize_name, units};
 use crate::Manifest;
-use crate::node::{Node, Result, Value};
+use crate::node::{Node, Result, choice, resolve_path};
 use crate::read::{self, dotenv};
 
 /// Maximum size of a Secret or Config.
@@ -150,8 +150,8 @@ fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -
 
     let bytes = match ["file", "environment", "content"].map(|key| definition.find(key)) {
         [Some(file), None, None] => {
-            cx.warn_if_outside_project(&file.path()?, file);
-            read::bytes(&file.path()?, OBJECT_BYTES_MAX, &file.location)?
+            cx.warn_if_outside_project(&resolve_path(file)?, file);
+            read::bytes(&resolve_path(file)?, OBJECT_BYTES_MAX, &file.location)?
         }
         [None, Some(variable), None] => {
             let unset = variable.diagnostic(format!(
@@ -177,7 +177,7 @@ pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut 
     let mut variables = from_files(cx, service)?;
     variables.extend(service.node.entries_at("environment")?.iter().cloned());
     let secret = sanitize_name(&format!("{}-env", service.name));
-    for (name, node) in variables.iter().filter(|(_, node)| !matches!(node.value, Value::Null)) {
+    for (name, node) in variables.iter().filter(|(_, node)| !node.is_null()) {
         let (field, value) = match node.text()? {
             value if looks_secret(name, value) => (
                 "secret",
@@ -195,7 +195,7 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
     let mut all = BTreeMap::new();
     let mut known = cx.merged.variables.clone();
     for file in service.node.items_at("env_file")? {
-        let path = file.required("path")?.path()?;
+        let path = resolve_path(file.required("path")?)?;
         if !path.exists() && !file.find("required").map_or(Ok(true), Node::flag)? {
             continue;
         }
@@ -203,7 +203,7 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
         cx.warn_if_outside_project(&path, file);
         let text = read::text(&path, &file.location)?;
         let is_raw =
-            file.find("format").map_or(Ok(false), |format| format.choice(&[("raw", true)]))?;
+            file.find("format").map_or(Ok(false), |format| choice(format, &[("raw", true)]))?;
         let found =
             if is_raw { dotenv::parse_raw(&text) } else { dotenv::parse(&path, &text, &known)? };
         all.extend(found.iter().map(|(name, value)| (name.clone(), file.with_text(value))));

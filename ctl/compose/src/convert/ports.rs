@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::{Context, Service, ServiceGroup, sanitize_name};
-use crate::node::{Node, Result};
+use crate::node::{Node, Result, choice};
 use crate::report::Diagnostics;
 
 /// Maximum number of ports in a port range.
@@ -76,7 +76,7 @@ fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> 
     }
 
     let protocol = written.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
-    let is_udp = written.with_text(protocol).choice(&[("tcp", false), ("udp", true)])?;
+    let is_udp = choice(&written.with_text(protocol), &[("tcp", false), ("udp", true)])?;
     let name = written.text_at("name")?;
     let ports = targets.map(|target| {
         let mut port = written.with_keys(&[]);

@@ -4,7 +4,7 @@
 use super::mounts::{self, Mount};
 use super::{Context, keys};
 use crate::DependencyCondition;
-use crate::node::{Node, Result, suggestion};
+use crate::node::{Node, Result, choice, suggestion};
 
 pub(super) struct Service<'a> {
     pub(super) name: &'a str,
@@ -161,7 +161,7 @@ fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
     for (on, node) in service.entries_at("depends_on")? {
         let condition = node
             .find("condition")
-            .map_or(Ok(DependencyCondition::Started), |word| word.choice(&CONDITIONS))?;
+            .map_or(Ok(DependencyCondition::Started), |word| choice(word, &CONDITIONS))?;
         let required = node.find("required").map_or(Ok(true), Node::flag)?;
         found.push(Dependency { condition, required, ..plain(on.as_str(), node) });
     }

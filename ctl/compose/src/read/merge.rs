@@ -1,6 +1,8 @@
 //! Merges one Compose tree into another (Compose specification, "Merge and override").
 
-use crate::node::{MergeMode, Node, Value};
+use dray_yaml::MergeMode;
+
+use crate::node::{Node, Value};
 
 /// Merges `over` into `base`, with `over` taking precedence.
 pub(crate) fn merge(base: &mut Node, over: Node) {
@@ -12,7 +14,7 @@ pub(super) fn remove_reset(node: &mut Node) {
     match &mut node.value {
         Value::Map(entries) => entries.retain(|(_, value)| value.merging != MergeMode::Reset),
         Value::List(items) => items.retain(|item| item.merging != MergeMode::Reset),
-        Value::Null | Value::Text(_) | Value::Plain(_) => {}
+        Value::Missing | Value::Null | Value::Text(_) | Value::Plain(_) => {}
     }
     node.children_mut().into_iter().for_each(remove_reset);
 }
@@ -41,7 +43,7 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
                 add(key, items, item);
             }
         }
-        (Value::Map(_) | Value::List(_), Value::Null)
+        (Value::Map(_) | Value::List(_), Value::Missing | Value::Null)
             if !matches!(key, "command" | "entrypoint") => {}
         (_, value) => *base = Node { value, ..over },
     }

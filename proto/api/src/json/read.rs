@@ -60,12 +60,9 @@ impl Reader {
         // A required field that is missing next to an unknown one is usually the same mistake.
         let is_clean = self.problems.len() == known_problems;
         for field in of.fields().filter(|field| is_clean && is_required(field)) {
-            if node
-                .get(field.json_name())
-                .is_none_or(|value| matches!(value.value, Tree::Null | Tree::Missing))
-            {
+            if node.get(field.json_name()).is_none_or(Node::is_null) {
                 self.report(
-                    node.key_position,
+                    node.location.key,
                     &child(path, field.json_name()),
                     "missing required field".into(),
                 );
@@ -86,7 +83,7 @@ impl Reader {
             .find(|(_, value)| is_confidential && matches!(value.value, Tree::Missing))
         {
             self.report(
-                value.key_position,
+                value.location.key,
                 path,
                 "missing value; write `key: value`, and \"\" for an empty string".into(),
             );
@@ -95,7 +92,7 @@ impl Reader {
 
         let mut seen = BTreeSet::new();
         for (key, value) in entries.iter().filter(|(key, _)| !seen.insert(key)) {
-            self.report(value.key_position, &child(path, key), "duplicate field".into());
+            self.report(value.location.key, &child(path, key), "duplicate field".into());
         }
 
         Some(entries)
@@ -107,7 +104,7 @@ impl Reader {
         if !written.eq_ignore_ascii_case(wanted) {
             let note = hints::for_header(of.name());
             self.report(
-                node.key_position,
+                node.location.key,
                 path,
                 format!("unsupported value {written:?}: must be {wanted}{note}"),
             );
@@ -118,7 +115,7 @@ impl Reader {
         let fields: Vec<_> = of.fields().collect();
         let known: Vec<&str> = fields.iter().map(FieldDescriptor::json_name).collect();
         let advice = hints::for_field(path).unwrap_or_else(|| suggestion(key, &known));
-        self.report(node.key_position, path, format!("unknown field; {advice}"));
+        self.report(node.location.key, path, format!("unknown field; {advice}"));
         self.hints_within(node, path);
     }
 
@@ -134,12 +131,12 @@ impl Reader {
                 for (key, value) in entries {
                     let path = child(path, key);
                     if let Some(advice) = hints::for_field(&path) {
-                        self.report(value.key_position, &path, format!("unknown field; {advice}"));
+                        self.report(value.location.key, &path, format!("unknown field; {advice}"));
                     }
                     self.hints_within(value, &path);
                 }
             }
-            Tree::Missing | Tree::Null | Tree::Scalar(_) => {}
+            Tree::Missing | Tree::Null | Tree::Text(_) | Tree::Plain(_) => {}
         }
     }
 
@@ -169,7 +166,7 @@ impl Reader {
         if let Some(other) = rivals.iter().find(|other| *other != field && message.has_field(other))
         {
             self.report(
-                node.key_position,
+                node.location.key,
                 path,
                 format!("can't be combined with `{}`", other.json_name()),
             );
@@ -204,14 +201,14 @@ impl Reader {
             (Kind::Message(of), _) if !matches!(of.full_name(), DURATION | TIMESTAMP) => {
                 self.message(node, of, path).map(Value::Message)
             }
-            (_, Tree::Scalar(text)) => {
-                scalar(text, kind, path).map_err(|why| self.report(node.position, path, why)).ok()
-            }
+            (_, Tree::Text(text) | Tree::Plain(text)) => scalar(text, kind, path)
+                .map_err(|why| self.report(node.location.value, path, why))
+                .ok(),
             (_, Tree::List(_) | Tree::Map(_)) => self.expected("a single value", node, path),
             (_, Tree::Missing | Tree::Null) => {
                 let advice =
                     if *kind == Kind::String { "; use \"\" for an empty string" } else { "" };
-                self.report(node.key_position, path, format!("missing value{advice}"));
+                self.report(node.location.key, path, format!("missing value{advice}"));
                 None
             }
         }
@@ -220,7 +217,7 @@ impl Reader {
     fn expected<T>(&mut self, shape: &str, node: &Node, path: &str) -> Option<T> {
         let example = hints::example(path).map(|example| format!("; for example `{example}`"));
         self.report(
-            node.position,
+            node.location.value,
             path,
             format!("expected {shape}{}", example.unwrap_or_default()),
         );

@@ -216,7 +216,7 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
     (
         "    containers:",
         "\tcontainers:",
-        "9:2: invalid YAML: tabs disallowed within this context (block indentation)",
+        "9:1: this line is indented with a tab; YAML allows only spaces",
     ),
     (
         "metadata:",

@@ -118,7 +118,7 @@ impl Route {
 
     fn body_tree(&self, body: &str) -> Result<Node, ValidationError> {
         let (field, node) = match &self.input {
-            Input::Text(field) => (field, Some(Node::new(Tree::Scalar(body.into())))),
+            Input::Text(field) => (field, Some(Node::new(Tree::Text(body.into())))),
             Input::Message(field) => (field, parse(body)?),
             Input::Query | Input::Fields | Input::Upload(_) | Input::WebSocket => {
                 return Ok(parse(body)?.unwrap_or_else(empty));
@@ -160,7 +160,7 @@ fn set(
     let (keys, field) = resolve(of, name);
     let is_list = field.as_ref().is_some_and(FieldDescriptor::is_list);
     let is_flag = text.is_empty() && field.is_some_and(|field| field.kind() == Kind::Bool);
-    let value = Node::new(Tree::Scalar(if is_flag { "true" } else { text }.into()));
+    let value = Node::new(Tree::Text(if is_flag { "true" } else { text }.into()));
     let Some(node) = keys.into_iter().try_fold(root, entry) else {
         return Err(ValidationError::field(name, "is inside a value that isn't a mapping"));
     };
@@ -169,8 +169,8 @@ fn set(
         Tree::Missing | Tree::Null if is_list => node.value = Tree::List(vec![value]),
         Tree::Missing | Tree::Null => *node = value,
         Tree::List(items) => items.push(value),
-        Tree::Scalar(other) if Some(other.as_str()) == value.text() => {}
-        Tree::Scalar(_) | Tree::Map(_) => {
+        Tree::Text(other) | Tree::Plain(other) if value.text() == Ok(other.as_str()) => {}
+        Tree::Text(_) | Tree::Plain(_) | Tree::Map(_) => {
             return Err(ValidationError::field(
                 name,
                 "has two different values in the path, the query string or the body",
@@ -186,7 +186,7 @@ fn set(
 fn edit(root: &mut Node, name: &str, change: impl FnOnce(&str) -> String) {
     let Some(node) = name.split('.').try_fold(root, entry) else { return };
     if !matches!(node.value, Tree::List(_) | Tree::Map(_)) {
-        node.value = Tree::Scalar(change(node.text().unwrap_or_default()));
+        node.value = Tree::Text(change(node.text().unwrap_or_default()));
     }
 }
 
