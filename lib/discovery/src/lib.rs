@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use dray_model::Backoff;
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_pki::connect::{ChannelError, ExpectedPeer};
 use dray_pki::tls::Credentials;
@@ -24,8 +25,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-/// Minimum and maximum back-off between connection attempts.
-const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+/// The delays between connection attempts.
+const CONNECT_BACKOFF: Backoff =
+    Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1));
 
 /// Capacity of the queue of outgoing messages to the scheduler.
 const SEND_QUEUE_CAPACITY: usize = 64;
@@ -116,7 +118,8 @@ pub struct LeaderDiscovery {
     schedulers: Vec<SocketAddr>,
     /// Index of the next scheduler to try.
     next: usize,
-    backoff: Duration,
+    /// Number of failed attempts since the leader was last found.
+    failures: u32,
     channels: BTreeMap<String, Channel>,
 }
 
@@ -136,7 +139,7 @@ impl LeaderDiscovery {
             settings,
             schedulers,
             next: first,
-            backoff: BACKOFF_RANGE[0],
+            failures: 0,
             channels: BTreeMap::new(),
         }
     }
@@ -196,7 +199,7 @@ impl LeaderDiscovery {
     /// Resets the back-off once the leader is found, and closes the connections to all other
     /// schedulers.
     fn on_leader_found(&mut self, leader: &str) {
-        self.backoff = BACKOFF_RANGE[0];
+        self.failures = 0;
         // When the session ends, another scheduler is asked first.
         self.next =
             self.schedulers.iter().position(|one| one.to_string() == leader).unwrap_or(self.next);
@@ -206,8 +209,8 @@ impl LeaderDiscovery {
     /// Advances to the next scheduler after a failed attempt, and sleeps with exponential back-off.
     pub async fn back_off(&mut self) {
         self.next += 1;
-        tokio::time::sleep(self.backoff).await;
-        self.backoff = (self.backoff * 2).min(BACKOFF_RANGE[1]);
+        tokio::time::sleep(CONNECT_BACKOFF.delay(self.failures)).await;
+        self.failures = self.failures.saturating_add(1);
     }
 }
 

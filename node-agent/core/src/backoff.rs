@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use dray_model::Backoff;
 use dray_model::spec::{RestartMode, RestartPolicy};
 use dray_model::task::Exit;
 
 /// Returns the delay before restarting a container after the given number of consecutive exits. The
 /// delay doubles from `policy.backoff` up to `policy.backoff_max`.
 pub fn delay(policy: &RestartPolicy, consecutive_exits: u32) -> Duration {
-    let doublings = consecutive_exits.saturating_sub(1).min(31);
-    policy.backoff.saturating_mul(1 << doublings).min(policy.backoff_max)
+    Backoff::doubling(policy.backoff, policy.backoff_max).delay(consecutive_exits.saturating_sub(1))
 }
 
 /// Returns when a container's restart backoff that started at `since_ms` ends, in Unix

@@ -2,10 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
+use dray_model::Backoff;
+
 use crate::error::RegistryError;
 
-/// Delay before the first retry. Doubles with each further failure.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The delays between retries, unless the registry asks for a longer one.
+const RETRY_BACKOFF: Backoff =
+    Backoff::doubling(Duration::from_millis(250), Duration::from_secs(4));
 /// Longest `Retry-After` to wait for. If a registry asks for more, the error is returned to the
 /// user.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
@@ -28,7 +31,7 @@ pub(crate) fn delay(error: &RegistryError, earlier: u32) -> Option<Duration> {
         | RegistryError::Unsigned(_) => return None,
     };
     (earlier < max_retries && requested <= RETRY_AFTER_MAX)
-        .then(|| requested.max(INITIAL_RETRY_DELAY * (1 << earlier)))
+        .then(|| requested.max(RETRY_BACKOFF.delay(earlier)))
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110, 10.2.3).

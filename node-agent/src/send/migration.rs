@@ -22,6 +22,7 @@ use dray_agent_core::converge::{PrecopyController, PrecopyPolicy};
 use dray_linux::clock::unix_ms;
 use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
 use dray_migration::verify::VerifyMode;
+use dray_model::Backoff;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
@@ -64,9 +65,9 @@ const DATAGRAM_WAIT_ATTEMPTS: u32 = 6;
 /// How long before a retried freeze to start buffering incoming packets, so that the container can
 /// accept all pending connections.
 const CONNECTION_SETTLE_TIME: Duration = Duration::from_millis(3);
-/// Delay before the first retry of a failed attempt to freeze and dump a container. Doubles for
-/// each of the next three retries.
-const FREEZE_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The delays between failed attempts to freeze and dump a container.
+const FREEZE_BACKOFF: Backoff =
+    Backoff::doubling(Duration::from_millis(5), Duration::from_millis(40));
 /// How long a freeze waits for others. Meanwhile, the task dirties more memory.
 const FREEZE_QUEUE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long after its dump a task may be sent without a separate report of the freeze.
@@ -521,7 +522,7 @@ impl OutgoingTransfer<'_> {
             if tries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
                 return Err(failed_while_running(cause));
             }
-            tokio::time::sleep(FREEZE_RETRY_DELAY * 2_u32.pow(tries.min(3))).await;
+            tokio::time::sleep(FREEZE_BACKOFF.delay(tries)).await;
 
             if !kept.engine.is_pre_restore() && self.candidate.is_over_memory_limit() {
                 if !waits_for_blockers(self.request.migration.as_ref()) {

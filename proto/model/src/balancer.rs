@@ -4,10 +4,13 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
+use std::time::Duration;
 
 use chrono::{TimeZone, Timelike, Utc};
 use chrono_tz::Tz;
 use serde::{Deserialize, Serialize};
+
+use crate::backoff::Backoff;
 
 /// Cluster-wide settings of the balancer, which live-migrates tasks to even out the nodes' load.
 /// Stored in the Raft log.
@@ -141,9 +144,9 @@ pub struct MigrationHistory {
 }
 
 const HOUR_MS: u64 = 3_600_000;
-/// The balancer's back-off after a task's first failed migration. Each further failure quadruples
-/// it.
-const FIRST_RETRY_MS: u64 = 120_000;
+/// How long the balancer skips a task after its failed migrations.
+const FAILURE_BACKOFF: Backoff =
+    Backoff::exponential(Duration::from_mins(2), 4, Duration::from_hours(24));
 /// Retry delay and attempt limit for a migration that would save a task from preemption.
 const URGENT_RETRY_MS: u64 = 20_000;
 const URGENT_ATTEMPTS: u32 = 3;
@@ -168,7 +171,8 @@ impl MigrationHistory {
     /// until it expires.
     pub fn backoff_ms(&self, now_ms: u64) -> u64 {
         let Some(repeats) = self.failures.checked_sub(1) else { return 0 };
-        let pause_ms = (FIRST_RETRY_MS << (2 * repeats.min(5))).min(24 * HOUR_MS);
+        let pause_ms =
+            u64::try_from(FAILURE_BACKOFF.delay(repeats).as_millis()).unwrap_or(u64::MAX);
         self.at_ms.saturating_add(pause_ms).saturating_sub(now_ms)
     }
 

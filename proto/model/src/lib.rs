@@ -9,6 +9,7 @@ pub use ipnet::Ipv4Net;
 
 pub mod address;
 pub mod assignment;
+pub mod backoff;
 pub mod balancer;
 pub mod catalog;
 pub mod checkpoint;
@@ -54,6 +55,7 @@ pub mod volume;
 pub mod workload;
 
 pub use address::{ClusterCidr, Mac};
+pub use backoff::Backoff;
 pub use checkpoint::{Checkpoint, CheckpointPhase};
 pub use cluster::{ClusterId, LogMismatch, LogPosition};
 pub use condition::Condition;

@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use dray_model::LogPosition;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
+use dray_model::{Backoff, LogPosition};
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::endpoint_service_client::EndpointServiceClient;
 use dray_proto::internal::{EndpointSubscriptionRequest, EndpointUpdateResponse};
@@ -24,8 +24,8 @@ use crate::machine::Machine;
 
 /// Timeout for a scheduler to accept the subscription to endpoint locations.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum and maximum backoff after all schedulers have failed.
-const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+/// The delays after rounds in which all schedulers have failed.
+const ROUND_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1));
 /// Maximum number of subscription changes queued for the scheduler.
 const REQUEST_QUEUE_CAPACITY: usize = 64;
 
@@ -68,7 +68,7 @@ pub(super) async fn run_stream(
     // Spreads the nodes over the schedulers.
     let mut next: usize = machine.config.name.as_str().bytes().map(usize::from).sum();
     let mut failures = 0_usize;
-    let mut pause = BACKOFF_RANGE[0];
+    let mut failed_rounds = 0_u32;
     let mut seen = None;
     loop {
         // Once another leader has admitted this node, its log is authoritative, even if it lacks
@@ -93,7 +93,10 @@ pub(super) async fn run_stream(
         let _ = events.send(SubscriptionEvent::Ended(format!("{scheduler}: {reason}"))).await;
 
         match ended {
-            Ok(()) => (failures, pause) = (0, BACKOFF_RANGE[0]),
+            Ok(()) => {
+                failures = 0;
+                failed_rounds = 0;
+            }
             Err(error) => {
                 tracing::debug!(
                     %scheduler,
@@ -106,8 +109,8 @@ pub(super) async fn run_stream(
 
         next += 1;
         if failures > 0 && failures.is_multiple_of(schedulers.len()) {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_RANGE[1]);
+            tokio::time::sleep(ROUND_BACKOFF.delay(failed_rounds)).await;
+            failed_rounds = failed_rounds.saturating_add(1);
         }
     }
 }

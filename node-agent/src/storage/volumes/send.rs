@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
-use dray_model::{MigrationPhase, NodeName, VolumeDir};
+use dray_model::{Backoff, MigrationPhase, NodeName, VolumeDir};
 use dray_proto::internal::replicate_volume_request::Message;
 use dray_proto::internal::replicate_volume_response::Message as ResponseMessage;
 use dray_proto::internal::{
@@ -35,10 +35,10 @@ use crate::instance::{local_volume, volume_dir};
 use crate::machine::Machine;
 use crate::rpc;
 
-/// Linear backoff step: the retry delay is this times the number of consecutive failures, up to
-/// [`RETRY_STEPS_MAX`] steps.
-const RETRY_STEP: Duration = Duration::from_secs(1);
-const RETRY_STEPS_MAX: u32 = 5;
+/// The shortest delay before a new connection to a replica's node.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// The delays after consecutive failures to replicate.
+const FAILURE_BACKOFF: Backoff = Backoff::linear(RECONNECT_DELAY, Duration::from_secs(5));
 /// Number of consecutive volume replication failures before the error is reported to users. The
 /// first ones may only mean that the scheduler hasn't yet told the other node to store the replica.
 const FAILURES_TO_REPORT: u32 = 3;
@@ -170,7 +170,7 @@ impl Replicator {
             let pause = match self.connect().await {
                 Ok(pause) => pause,
                 Err(_) if self.cancel.is_cancelled() => return,
-                Err(error) => RETRY_STEP * self.record_failure(&error).min(RETRY_STEPS_MAX),
+                Err(error) => FAILURE_BACKOFF.delay(self.record_failure(&error) - 1),
             };
             self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
@@ -276,7 +276,7 @@ impl Replicator {
             })
             .await?;
 
-        Ok(if order.idle { order.interval } else { RETRY_STEP })
+        Ok(if order.idle { order.interval } else { RECONNECT_DELAY })
     }
 
     /// Finds out what the replicas lack.
