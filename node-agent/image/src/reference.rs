@@ -1,21 +1,12 @@
-//! Container image references of the form `[host[:port]/]name[:tag][@digest]`.
-//!
-//! Parsing is strict: a reference that violates the grammar of the OCI distribution specification
-//! is rejected with an error that names the invalid part. References are normalized the way
-//! `docker` displays them: the tag defaults to `latest` if there is neither tag nor digest, and
-//! `docker.io/library/redis` becomes `redis`. `dray_model::image` applies the same rule to workload
-//! manifests.
+//! Image references that are known to be valid and normalized. `dray_model::image` has the grammar.
 
 use std::fmt;
 use std::str::FromStr;
 
+use dray_model::image::{InvalidPart, ReferenceParts};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::{Digest, DigestError};
-
-const DEFAULT_TAG: &str = "latest";
-const MAX_NAME: usize = 255;
-const MAX_TAG: usize = 128;
 
 /// A parsed, normalized container image reference, such as `redis:7`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -31,7 +22,15 @@ pub struct ImageReference {
 #[error("invalid image reference `{text}`: {problem}")]
 pub struct ReferenceError {
     text: String,
-    problem: String,
+    problem: ReferenceProblem,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum ReferenceProblem {
+    #[error(transparent)]
+    Grammar(#[from] InvalidPart),
+    #[error(transparent)]
+    Digest(#[from] DigestError),
 }
 
 impl ImageReference {
@@ -88,104 +87,22 @@ impl From<ImageReference> for String {
 
 impl fmt::Display for ImageReference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)?;
-        if let Some(tag) = &self.tag {
-            write!(f, ":{tag}")?;
-        }
-        if let Some(digest) = &self.digest {
-            write!(f, "@{digest}")?;
-        }
-        Ok(())
+        let digest = self.digest.as_ref().map(Digest::to_string);
+        let parts = ReferenceParts { name: &self.name, tag: self.tag(), digest: digest.as_deref() };
+        fmt::Display::fmt(&parts, f)
     }
 }
 
-/// Parses an image reference, or says which part of it is invalid.
-fn parse(text: &str) -> Result<ImageReference, String> {
-    let (rest, digest) = match text.split_once('@') {
-        Some((_, "")) => return Err("the digest is empty".into()),
-        Some((rest, digest)) => {
-            (rest, Some(digest.parse().map_err(|error: DigestError| error.to_string())?))
-        }
-        None => (text, None),
-    };
-    let (name, tag) = split_tag(rest);
-    check_name(name)?;
-    tag.map_or(Ok(()), check_tag)?;
-    let tag = tag.or(digest.is_none().then_some(DEFAULT_TAG)).map(str::to_owned);
-    Ok(ImageReference { name: strip_default_prefix(name).to_owned(), tag, digest })
-}
+fn parse(text: &str) -> Result<ImageReference, ReferenceProblem> {
+    let parts = ReferenceParts::split(text);
+    parts.check()?;
 
-/// Strips the default `docker.io/` and `library/` prefixes, as `docker` does.
-fn strip_default_prefix(name: &str) -> &str {
-    let path = name.strip_prefix("docker.io/").unwrap_or(name);
-    path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path)
-}
-
-/// Splits off the tag. A colon before the last slash introduces the host's port instead.
-fn split_tag(text: &str) -> (&str, Option<&str>) {
-    match text.rsplit_once(':') {
-        Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
-        Some(_) | None => (text, None),
-    }
-}
-
-fn check_name(name: &str) -> Result<(), String> {
-    if name.is_empty() {
-        return Err("the name is empty".into());
-    }
-    if name.len() > MAX_NAME {
-        return Err(format!("the name exceeds {MAX_NAME} bytes"));
-    }
-
-    let path = match name.split_once('/') {
-        Some((host, path)) if is_host(host) => path,
-        Some(_) | None => name,
-    };
-    let rule =
-        "must consist of lowercase letters and digits, separated by `.`, `_`, `__` or dashes";
-    match path.split('/').find(|part| !is_component(part)) {
-        Some(part) => Err(format!("name component `{part}` {rule}")),
-        None => Ok(()),
-    }
-}
-
-/// Whether the first component of a container image's name is a registry host: it must be
-/// `localhost` or contain a dot or a port.
-fn is_host(text: &str) -> bool {
-    let (host, port) = text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
-    let distinct = host == "localhost" || host.contains('.') || port.is_some();
-    let label = |label: &str| {
-        !label.is_empty()
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
-    };
-    distinct && host.split('.').all(label) && port.is_none_or(|port| port.parse::<u16>().is_ok())
-}
-
-/// Whether `text` is a valid path component: `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`.
-fn is_component(text: &str) -> bool {
-    let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let ends = |b: Option<&u8>| b.is_some_and(|b| word(*b));
-    let bytes = text.as_bytes();
-    ends(bytes.first())
-        && ends(bytes.last())
-        && bytes
-            .split(|b| word(*b))
-            .all(|gap| matches!(gap, b"" | b"." | b"_" | b"__") || gap.iter().all(|b| *b == b'-'))
-}
-
-fn check_tag(tag: &str) -> Result<(), String> {
-    if tag.is_empty() {
-        return Err("the tag is empty".into());
-    }
-
-    let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
-    let valid = tag.len() <= MAX_TAG
-        && tag.bytes().next().is_some_and(word)
-        && tag.bytes().all(|b| word(b) || b == b'.' || b == b'-');
-    let rule = "letters, digits, `_`, `.` or `-`, and must not start with `.` or `-`";
-    if valid { Ok(()) } else { Err(format!("tag `{tag}` must be at most {MAX_TAG} {rule}")) }
+    let ReferenceParts { name, tag, digest } = parts.normalized();
+    Ok(ImageReference {
+        name: name.to_owned(),
+        tag: tag.map(str::to_owned),
+        digest: digest.map(str::parse::<Digest>).transpose()?,
+    })
 }
 
 #[cfg(test)]

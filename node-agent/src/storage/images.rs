@@ -328,29 +328,3 @@ pub(crate) async fn collect_garbage(images: &Images) -> bool {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use dray_model::image::normalized;
-
-    use super::*;
-
-    #[test]
-    fn manifest_and_store_normalize_references_alike() {
-        let digest = format!("sha256:{}", "0".repeat(64));
-        for (text, name) in [
-            ("redis", "redis:latest"),
-            ("redis:7", "redis:7"),
-            ("library/redis", "redis:latest"),
-            ("docker.io/library/redis:7", "redis:7"),
-            ("docker.io/a/b", "a/b:latest"),
-            ("library/a/b:1", "library/a/b:1"),
-            ("localhost:5000/a", "localhost:5000/a:latest"),
-            ("registry.example/library/redis:7", "registry.example/library/redis:7"),
-            (&format!("redis@{digest}"), &format!("redis@{digest}")),
-        ] {
-            assert_eq!(normalized(text), name);
-            assert_eq!(text.parse::<ImageReference>().unwrap().to_string(), name);
-        }
-    }
-}

@@ -5,8 +5,11 @@
 //! another image, the old image is known only by this pinned reference, and is kept as long as it
 //! is in use.
 
+mod reference;
+
 use std::collections::BTreeSet;
 
+pub use reference::{InvalidPart, ReferenceParts, is_host};
 use serde::{Deserialize, Serialize};
 
 use crate::ids::NodeName;
@@ -80,26 +83,9 @@ pub fn name(reference: &str) -> &str {
 }
 
 /// Normalizes an image reference to the short form that `docker` shows, with a tag. `redis`,
-/// `library/redis` and `docker.io/library/redis:latest` all become `redis:latest`. A node's image
-/// store applies the same rule.
+/// `library/redis` and `docker.io/library/redis:latest` all become `redis:latest`.
 pub fn normalized(reference: &str) -> String {
-    let path = reference.strip_prefix("docker.io/").unwrap_or(reference);
-    let short = path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path);
-    // A colon before the last slash belongs to a host's port.
-    let last = short.rsplit('/').next().unwrap_or_default();
-    if last.contains([':', '@']) { short.to_owned() } else { format!("{short}:latest") }
-}
-
-/// Whether the first component of an image name is a registry host: it has a dot or a port, or is
-/// `localhost`.
-pub fn is_host(text: &str) -> bool {
-    let (host, port) = text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
-    let is_label = |label: &str| {
-        !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
-    };
-    host.split('.').all(is_label)
-        && port
-            .map_or(host.contains('.') || host == "localhost", |port| port.parse::<u16>().is_ok())
+    ReferenceParts::split(reference).normalized().to_string()
 }
 
 /// The canonical form of a registry host, under which the registry's settings are stored.
@@ -120,14 +106,31 @@ pub fn split_host(name: &str) -> (String, String) {
 
 /// Returns the registry and the repository name of an image reference.
 pub fn repository(reference: &str) -> (String, String) {
-    let (host, rest) = split_host(reference);
-    let path = rest.split([':', '@']).next().unwrap_or_default();
+    let (host, path) = split_host(ReferenceParts::split(reference).name);
     let owner = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
     (host, format!("{owner}{path}"))
 }
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn references_are_normalized_as_docker_shows_them() {
+        let digest = format!("sha256:{}", "0".repeat(64));
+        for (text, name) in [
+            ("redis", "redis:latest"),
+            ("redis:7", "redis:7"),
+            ("library/redis", "redis:latest"),
+            ("docker.io/library/redis:7", "redis:7"),
+            ("docker.io/a/b", "a/b:latest"),
+            ("library/a/b:1", "library/a/b:1"),
+            ("localhost:5000/a", "localhost:5000/a:latest"),
+            ("registry.example/library/redis:7", "registry.example/library/redis:7"),
+            (&format!("redis@{digest}"), &format!("redis@{digest}")),
+        ] {
+            assert_eq!(super::normalized(text), name);
+        }
+    }
+
     #[test]
     fn reference_splits_into_registry_and_repository() {
         for (reference, host, name) in [

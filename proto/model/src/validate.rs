@@ -25,6 +25,7 @@ pub(crate) use size::check_size;
 
 use crate::floating_ip::FloatingIpRequest;
 use crate::ids::{WorkloadName, is_label};
+use crate::image::ReferenceParts;
 use crate::namespace;
 use crate::resources::{CpuMillis, MemoryBytes, Quantities, ResourceAmounts};
 use crate::selector::Labels;
@@ -309,11 +310,9 @@ fn check_template(root: &mut Violations<'_>, template: &Template) {
 fn check_container(found: &mut Violations<'_>, container: &Container) {
     found.check_name(&container.name);
     let image = &container.image;
-    found.check(
-        is_reference(image),
-        "image",
-        format_args!("invalid image reference {image:?}: expected name:tag"),
-    );
+    if let Err(problem) = ReferenceParts::split(image).check() {
+        found.add("image", format_args!("invalid image reference {image:?}: {problem}"));
+    }
 
     for (field, texts) in [("command", &container.command), ("args", &container.args)] {
         for (i, text) in texts.iter().enumerate() {
@@ -548,19 +547,6 @@ pub fn is_label_key(key: &str) -> bool {
     }
 }
 
-/// Maximum length of a container image reference with name, tag and digest.
-const REFERENCE_MAX: usize = 255 + ":".len() + 128 + "@sha256:".len() + 64;
-
-/// Whether `text` looks like a container image reference. The image store does the full parsing.
-fn is_reference(text: &str) -> bool {
-    let byte =
-        |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'/' | b':' | b'@');
-    (1..=REFERENCE_MAX).contains(&text.len())
-        && text.bytes().all(byte)
-        && text.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric())
-        && !text.contains("..")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -573,6 +559,12 @@ mod tests {
         edit(&mut value);
         let spec: WorkloadSpec = serde_json::from_value(value).map_err(|e| e.to_string())?;
         Ok(violations("redis", &Labels::new(), &spec).iter().map(ToString::to_string).collect())
+    }
+
+    #[test]
+    fn image_that_no_node_would_accept_is_refused() {
+        let problems = spec(|spec| spec["template"]["containers"][0]["image"] = "Redis:7".into());
+        assert!(problems.unwrap()[0].contains("name component `Redis` must consist of lowercase"));
     }
 
     #[test]
