@@ -59,7 +59,7 @@ pub(crate) mod wait;
 pub(crate) mod why;
 
 use dray_client::request_id;
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};

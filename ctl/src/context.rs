@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use dray_linux::file::replace_file;
+use dray_host::file::replace_file;
 use serde::{Deserialize, Serialize};
 
 use crate::connection::{Connection, Token, parse_namespace, variable};

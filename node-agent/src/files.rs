@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::Result;
-use dray_linux::file::{replace_file, replace_file_durably};
+use dray_host::file::{replace_file, replace_file_durably};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

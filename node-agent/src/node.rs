@@ -21,7 +21,7 @@ use dray_agent_core::{
     InstanceAction, InstanceEvent, InstanceStage, ObservedState, StatusReports,
     instances_to_resize, reconcile,
 };
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 pub(crate) use perform::ActionContext;

@@ -32,8 +32,8 @@ use dray_agent_core::health::{
 };
 use dray_agent_core::multi_container::restarts_separately;
 use dray_agent_core::observed::ContainerRun;
+use dray_host::clock::unix_ms;
 use dray_image::Healthcheck;
-use dray_linux::clock::unix_ms;
 use dray_model::assignment::TaskAssignment;
 use dray_model::health::{Probe, ProbeCheck};
 use dray_model::ids::InstanceId;

@@ -92,7 +92,7 @@ pub struct Cluster {
 impl Cluster {
     /// Creates the cluster handle for the scheduler that runs `handle`.
     pub fn new(handle: RaftHandle, peers: Peers, config: &Config, vault: Vault) -> Cluster {
-        let serial = dray_linux::clock::unix_us();
+        let serial = dray_host::clock::unix_us();
         Cluster {
             id: handle.config().id,
             submitter: Submitter::start(handle.clone(), peers.clone()),

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 /// Replaces a file's contents atomically: readers see either the old or the new contents.
 pub(crate) fn replace(file: &Path, content: &[u8]) -> Result<()> {
-    dray_linux::file::replace_file(file, content)
+    dray_host::file::replace_file(file, content)
         .with_context(|| format!("failed to write {}", file.display()))
 }
 

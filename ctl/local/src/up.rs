@@ -214,7 +214,7 @@ fn write_files(record: &ClusterRecord, binaries: &Binaries) -> Result<()> {
         create_private_dir(&layout.data_dir(member))?;
         let file = layout.config(member);
         // A daemon that is starting may be reading the file.
-        dray_linux::file::replace_file(&file, text.as_bytes())
+        dray_host::file::replace_file(&file, text.as_bytes())
             .with_context(|| format!("failed to write {}", file.display()))?;
     }
 

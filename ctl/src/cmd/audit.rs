@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use dray_api::json::Json;
 use dray_client::{CallError, Client};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_proto::time::from_ms;
 use dray_proto::v1::ExportAuditLogRequest;
 use dray_proto::v1::user_service_client::UserServiceClient;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use dray_api::access::{self, Right};
 use dray_api::json::Json;
 use dray_client::Client;
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::object::user::UserSpec;
 use dray_proto::v1::user_service_client::UserServiceClient;
 use dray_proto::v1::{GetIdentityRequest, Identity};

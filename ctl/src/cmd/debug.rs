@@ -24,7 +24,7 @@ use anyhow::{Context, Result, bail, ensure};
 use archive::BundleArchive;
 use clap::Subcommand;
 use collect::{BundleCollector, CollectedBundle};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::EXIT_INTERRUPTED;

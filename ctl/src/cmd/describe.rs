@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use dray_client::Client;
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 
 use super::top::usage::{fetch_task_usage, task_table};
 use crate::object::{self, Object, ObjectKind, ObjectSelection};

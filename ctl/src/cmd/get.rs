@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use dray_client::{CallError, Client, Selection, WatchEvent};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_proto::v1::Namespace;
 use filter::ObjectFilter;
 

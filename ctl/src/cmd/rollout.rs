@@ -6,7 +6,7 @@ use clap::Subcommand;
 use dray_api::Object;
 use dray_api::wait::describe;
 use dray_client::{Client, request_id};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_proto::time::WireTime;
 use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 use dray_proto::v1::{

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use dray_api::json::Json;
 use dray_client::{Client, request_id};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::object::user::{RoleBinding, TOKEN_LIFETIME_MAX};
 use dray_proto::time;
 use dray_proto::v1::user_service_client::UserServiceClient;

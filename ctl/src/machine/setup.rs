@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dray_client::Client;
-use dray_linux::file::replace_file_durably;
+use dray_host::file::replace_file_durably;
 use dray_model::NodeName;
 use dray_model::installed::{AGENT_CERTIFICATE_DIR, AGENT_CONFIG, CLUSTER_KEY, SCHEDULER_CONFIG};
 use dray_pki::authority::{ClusterKey, PrivateKey};

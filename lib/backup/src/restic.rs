@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};

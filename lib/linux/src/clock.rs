@@ -1,21 +1,8 @@
-//! The wall clock, and the time since boot, by which task leases expire.
+//! The time since boot, by which task leases expire.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
-
-/// The wall-clock time since the Unix epoch. It may jump.
-pub fn unix_time() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
-}
-
-pub fn unix_ms() -> u64 {
-    u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX)
-}
-
-pub fn unix_us() -> u64 {
-    u64::try_from(unix_time().as_micros()).unwrap_or(u64::MAX)
-}
 
 /// Milliseconds since boot, including suspend (`CLOCK_BOOTTIME`). Task leases (the time-limited
 /// right to run a task) use this clock, because it never jumps.

@@ -1,5 +1,5 @@
-//! Wrappers for Linux facilities that several crates share: BPF, clocks, errors, atomic file
-//! writes, forking, `mountinfo` and pidfds.
+//! Wrappers for Linux facilities that several crates share: BPF, the boot clock, errors,
+//! forking, `mountinfo` and pidfds.
 
 pub mod background;
 pub mod bpf;
@@ -7,7 +7,6 @@ pub mod cgroup;
 pub mod checksum;
 pub mod clock;
 pub mod error;
-pub mod file;
 pub mod fork;
 pub mod inodes;
 pub mod mount;

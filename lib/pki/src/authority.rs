@@ -201,7 +201,7 @@ impl CertificateSubject {
     /// Returns a subject without addresses whose certificate is valid for `lifetime` from now on.
     pub fn new(peer: Peer, lifetime: Duration) -> CertificateSubject {
         let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
-        let expires_ms = dray_linux::clock::unix_ms().saturating_add(lifetime_ms);
+        let expires_ms = dray_host::clock::unix_ms().saturating_add(lifetime_ms);
         CertificateSubject { peer, addresses: Vec::new(), expires_ms }
     }
 

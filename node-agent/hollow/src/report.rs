@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::DesiredState;
 use dray_model::assignment::{Assignment, ImageReport, MigrationReport, TaskReport};
 use dray_model::ids::{Epoch, MigrationId, TaskId};

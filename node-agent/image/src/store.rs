@@ -156,7 +156,7 @@ impl ImageStore {
         let path = self.references_path();
         serde_json::to_vec_pretty(&references)
             .map_err(io::Error::from)
-            .and_then(|content| dray_linux::file::replace_file_durably(&path, &content))
+            .and_then(|content| dray_host::file::replace_file_durably(&path, &content))
             .map_err(|cause| io_error("replace", &path, cause))?;
         Ok(result)
     }

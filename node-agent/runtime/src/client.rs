@@ -19,8 +19,8 @@ use std::process::Stdio;
 
 pub use container::{Attachment, Container};
 pub use delete::DeleteError;
+use dray_host::file::replace_file;
 use dray_linux::error::{OsContext, OsError};
-use dray_linux::file::replace_file;
 pub use events::ContainerEvents;
 use thiserror::Error;
 

@@ -56,7 +56,7 @@ impl Handover {
     pub fn begin(bundle: Bundle, init: i32) -> io::Result<()> {
         let handover =
             Self { bundle, init, suffix: format!(".dray-{:x}", RandomState::new().hash_one(init)) };
-        dray_linux::file::replace_file(&handover.own_permit(), &serde_json::to_vec(&handover)?)?;
+        dray_host::file::replace_file(&handover.own_permit(), &serde_json::to_vec(&handover)?)?;
 
         for (dir, name) in handover.sockets()? {
             let mut parked = name.clone();

@@ -16,8 +16,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dray_host::file::replace_file;
 use dray_linux::error::{OsContext, OsError};
-use dray_linux::file::replace_file;
 use dray_migration::manifest::StdioPipes;
 use rustix::process::WaitIdStatus;
 use serde::{Deserialize, Serialize};

@@ -14,7 +14,8 @@ use anyhow::{Context as _, Result, bail};
 use dray_agent_core::StatusReports;
 use dray_agent_core::report::checkpoint_file_reports;
 use dray_discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
-use dray_linux::clock::{boot_ms, unix_ms};
+use dray_host::clock::unix_ms;
+use dray_linux::clock::boot_ms;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, ImageReport, ReplicaReport, ReplicationOutcome,
 };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::backoff::is_stable;
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::ids::InstanceId;
 use dray_model::task::Exit;
 use dray_runtime::{

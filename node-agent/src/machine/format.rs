@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use dray_linux::file::replace_file_durably;
+use dray_host::file::replace_file_durably;
 
 use crate::files::PathContext as _;
 

@@ -8,7 +8,7 @@ use std::fs;
 use std::ops::Range;
 
 use anyhow::{Context as _, Result, ensure};
-use dray_linux::file::replace_file;
+use dray_host::file::replace_file;
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
 

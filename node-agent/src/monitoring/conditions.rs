@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use dray_linux::file::replace_file;
+use dray_host::file::replace_file;
 use dray_model::node_probe::{NodeProbe, ProbeFailures};
 use futures::future::join_all;
 use parking_lot::Mutex;

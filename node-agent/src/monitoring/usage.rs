@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use dray_linux::clock::{boot_ms, unix_ms};
+use dray_host::clock::unix_ms;
+use dray_linux::clock::boot_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::{InstanceId, TaskId};
 use dray_model::spec::Container;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use dray_agent_core::observed::LocalMigration;
 use dray_agent_core::{Instance, InstanceStage, ObservedState, PauseState};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;

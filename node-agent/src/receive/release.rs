@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use dray_agent_core::InstanceEvent;
-use dray_linux::clock::unix_us;
+use dray_host::clock::unix_us;
 use dray_migration::files::sync;
 use dray_migration::loopback;
 use dray_model::assignment::TaskAssignment;

@@ -1,7 +1,7 @@
 //! Processes a migration stream, whether it comes from a source node or from a checkpoint file.
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use dray_linux::clock::unix_us;
+use dray_host::clock::unix_us;
 use dray_model::ids::MigrationId;
 use dray_model::migration::Side;
 use dray_proto::internal::migrate_request::Message;

@@ -19,7 +19,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::connections::ConnectionScaler;
 use dray_agent_core::converge::{PrecopyController, PrecopyPolicy};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
 use dray_migration::verify::VerifyMode;
 use dray_model::Backoff;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use dray_agent_core::counters::Totals;
-use dray_linux::clock::unix_us;
+use dray_host::clock::unix_us;
 use dray_migration::criu::image::has_link_remaps;
 use dray_migration::files::TreeSender as Tree;
 use dray_model::ids::InstanceId;

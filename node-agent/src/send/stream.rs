@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use dray_agent_core::compression::AdaptiveCompression;
-use dray_linux::clock::unix_us;
+use dray_host::clock::unix_us;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_proto::internal::migrate_request::Message;

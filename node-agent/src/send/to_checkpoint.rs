@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_agent_core::InstanceEvent;
-use dray_linux::clock::unix_us;
+use dray_host::clock::unix_us;
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::InstanceId;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use dray_agent_core::converge::FileMeasurement;
+use dray_host::clock::unix_us;
 use dray_linux::background::drop_in_background;
-use dray_linux::clock::unix_us;
 use dray_migration::Freezer;
 use dray_migration::files::{FileReadStats, TreeSender, TreeState, distinct_mappers};
 use dray_runtime::Container;

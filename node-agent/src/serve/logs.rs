@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use dray_agent_core::backoff::should_restart;
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::{InstanceId, TaskId};
 use dray_proto::time::WireTime;

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use dray_linux::clock::unix_us;
+use dray_host::clock::unix_us;
 use dray_model::migration::{MigrationStep, Side};
 
 /// Times the consecutive steps of one side (source or target) of a migration.

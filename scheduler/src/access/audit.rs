@@ -138,7 +138,7 @@ impl Writer {
     fn run(mut self, mut queue: mpsc::Receiver<Append>) {
         while let Some(Append { entry, quota, done }) = queue.blocking_recv() {
             // The call may have been canceled.
-            let _ = done.send(self.append(entry, quota, dray_linux::clock::unix_us()));
+            let _ = done.send(self.append(entry, quota, dray_host::clock::unix_us()));
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dray_api::Object;
 use dray_api::manifest::DOCUMENTS_MAX;
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::image::normalized;
 use dray_model::object::user::Role;
 use dray_model::{Task, TaskId, TaskPhase, Workload, namespace};

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::net::SocketAddr;
 
 use dray_api::Object;
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::Node;
 use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;

@@ -132,7 +132,7 @@ impl VolumeService for Api {
 
         // Use the wall clock as a unique number: other imports, also on other schedulers, may start
         // before the Raft log advances.
-        let since = dray_linux::clock::unix_time();
+        let since = dray_host::clock::unix_time();
         let number = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
         let name = id.map(|id| id.name).unwrap_or_default();
         let start = internal::StoreVolumeStart {

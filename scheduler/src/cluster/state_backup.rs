@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
-use dray_linux::clock::unix_ms;
-use dray_linux::file::replace_file_durably;
+use dray_host::clock::unix_ms;
+use dray_host::file::replace_file_durably;
 use dray_pki::backup::Summary;
 use dray_scheduler_core::State;
 use dray_scheduler_core::codec::RELEASE;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dray_backup::{BackupError, BackupGroup, Repository, RetentionPolicy, Upload, Volumes};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::event::shorten;
 use dray_model::object::backup::BackupResult;
 use dray_scheduler_core::State;

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::ClusterId;
 use dray_scheduler_core::consensus::{
     self, AppliedProposal, Backup, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft,

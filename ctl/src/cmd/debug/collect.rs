@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use dray_client::{CallError, Client};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_local::Cluster;
 use dray_proto::v1 as wire;
 use serde::Serialize;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_api::Object as _;
 use dray_client::{Client, Selection};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::NodeName;
 use dray_model::installed::AGENT_PORT;
 use dray_proto::time::WireTime as _;

@@ -9,7 +9,7 @@ use anyhow::Context;
 use dray_api::Object as _;
 use dray_backup::{BackupError, BackupGroup, Repository, RetentionPolicy, Volumes, select_backup};
 use dray_client::Client;
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 
 use super::file::{print_imported, receive, send};
 use super::list;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs, io};
 
-use dray_linux::file::replace_file_durably;
+use dray_host::file::replace_file_durably;
 use dray_model::NodeName;
 use dray_proto::internal::Renewal;
 use parking_lot::Mutex;

@@ -4,7 +4,7 @@
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_migration::SharedNamespaces;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 

@@ -3,7 +3,8 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use dray_linux::clock::{boot_ms, unix_ms};
+use dray_host::clock::unix_ms;
+use dray_linux::clock::boot_ms;
 
 use super::create::{create, prepare_cgroup};
 use super::log::LogWriter;

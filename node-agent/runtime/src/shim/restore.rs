@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{fs, io};
 
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::process::{has_exited, pidfd};
 use dray_migration::criu::{CriuEvent, CriuNotification, HookRefusal, HookResult};

@@ -3,7 +3,7 @@
 //! `container`).
 
 use dray_agent_core::counters::{Counter, Totals};
-use dray_linux::clock::unix_ms;
+use dray_host::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::image;
 use dray_model::spec::Container;

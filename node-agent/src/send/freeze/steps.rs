@@ -16,7 +16,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use dray_linux::clock::unix_us;
+use dray_host::clock::unix_us;
 use dray_migration::preflight::diag::{PendingSockets, pending_sockets};
 use dray_model::ids::InstanceId;
 use dray_model::spec::MigrationEngine;

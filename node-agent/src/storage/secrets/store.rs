@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use dray_linux::file::replace_file;
+use dray_host::file::replace_file;
 use dray_linux::mount::is_mount_point;
 use dray_model::ids::InstanceId;
 use dray_model::secret::{SecretFile, SecretRef, fits_variable};

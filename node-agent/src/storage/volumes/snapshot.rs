@@ -19,8 +19,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+use dray_host::clock::unix_ms;
 use dray_image::DiskReserve;
-use dray_linux::clock::unix_ms;
 use dray_model::VolumeDir;
 use dray_volume::{self as volume, BlockSender, ImageAtRest, VolumeFreezeGuard};
 use tempfile::SpooledTempFile;
