@@ -21,7 +21,7 @@ BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all test-criu campaigns test-api test-upgrade test-vm programs lint lint-docs check bench replay book clean
+.PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all test-criu campaigns test-api test-upgrade test-vm programs lint lint-docs check check-macos bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -134,6 +134,9 @@ lint-docs: ## rustdoc, with warnings denied
 
 check: lint lint-docs $(DENY) ## both lints, and the licences and sources of dependencies
 	$(DENY) --locked check bans licenses sources
+
+check-macos: ## check that clusterctl compiles for macOS; links and runs nothing
+	tests/check-macos.sh
 
 $(TOOLS)/bin/cargo-deny:
 	cargo install --locked --root $(TOOLS) cargo-deny

@@ -31,6 +31,7 @@ pub(crate) mod join;
 pub(crate) mod join_token;
 pub(crate) mod label;
 pub(crate) mod leave;
+#[cfg_attr(not(target_os = "linux"), path = "cmd/local_unsupported.rs")]
 pub(crate) mod local;
 pub(crate) mod logs;
 pub(crate) mod migrate;

@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use dray_client::Client;
-use dray_local::{DEFAULT_DIR, sockets};
 use dray_model::ids::is_label;
-use dray_model::installed::SCHEDULER_SOCKET;
+use dray_model::installed::{LOCAL_CLUSTER_DIR, SCHEDULER_SOCKET};
 use dray_model::namespace;
 use dray_pki::tls::{self, Credentials};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{UsageError, bail_usage};
+use crate::local_cluster::sockets;
 
 /// Global flags that select the cluster and the client certificate.
 #[derive(Debug, Clone, Default, Args)]
@@ -255,7 +255,7 @@ pub(crate) fn variable(name: &str) -> Option<String> {
 }
 
 fn local_dir(variable: &dyn Fn(&str) -> Option<String>) -> PathBuf {
-    variable("DRAY_LOCAL_DIR").unwrap_or_else(|| DEFAULT_DIR.into()).into()
+    variable("DRAY_LOCAL_DIR").unwrap_or_else(|| LOCAL_CLUSTER_DIR.into()).into()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ mod context;
 mod deletion;
 mod env_var;
 mod error;
+mod local_cluster;
 mod machine;
 mod manifest;
 mod object;

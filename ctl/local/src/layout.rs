@@ -18,7 +18,7 @@ use super::files::entries;
 pub(crate) const BOOT_ID_FILE: &str = "/run/boot_id";
 
 /// Default directory of a local cluster.
-pub const DEFAULT_DIR: &str = "/var/lib/dray/local";
+pub const DEFAULT_DIR: &str = dray_model::installed::LOCAL_CLUSTER_DIR;
 
 /// The CIDR for task IP addresses. Matches the schedulers' default.
 pub(crate) const CLUSTER_CIDR: &str = "10.88.0.0/16";

@@ -49,6 +49,11 @@ impl Shell {
     pub(super) fn new(destination: Option<&str>, flags: &SshFlags) -> Result<Shell> {
         let Some(destination) = destination else {
             ensure!(
+                cfg!(target_os = "linux"),
+                "this machine can't be a node, because it doesn't run Linux; name another as \
+                 [USER@]HOST to `cluster init`, `node add` or `doctor`"
+            );
+            ensure!(
                 rustix::process::geteuid().is_root(),
                 "this command must run as root; use sudo"
             );

@@ -7,9 +7,12 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(target_os = "linux")]
 mod layer;
+#[cfg(target_os = "linux")]
 mod overlay;
 mod pack;
+mod platform;
 #[cfg(test)]
 mod tests;
 mod unpack;
@@ -18,6 +21,7 @@ mod walk;
 use std::io;
 use std::path::Path;
 
+#[cfg(target_os = "linux")]
 pub use layer::{ChangeKind, WritableLayer};
 pub use pack::{pack, top_name};
 pub use unpack::{Destination, unpack};

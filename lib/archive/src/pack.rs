@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{CWD, FileType, Stat, major, minor};
+use rustix::fs::{CWD, Dev, FileType, Stat, major, minor};
 use tar::{Builder, EntryType, Header};
 
 use crate::walk::{FileContent, FileEntry, walk_tree};
@@ -52,7 +52,7 @@ pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<
 pub(crate) struct Packer<W: Write> {
     pub(crate) archive: Builder<W>,
     /// The first archived path of each hard-linked file, keyed by device and inode.
-    linked: BTreeMap<(u64, u64), PathBuf>,
+    linked: BTreeMap<(Dev, u64), PathBuf>,
 }
 
 impl<W: Write> Packer<W> {
@@ -128,7 +128,8 @@ impl<W: Write> Packer<W> {
 fn header(stat: &Stat, kind: EntryType) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
-    header.set_mode(stat.st_mode & 0o7777);
+    #[allow(clippy::useless_conversion, reason = "a mode has 16 bits on macOS")]
+    header.set_mode(u32::from(stat.st_mode) & 0o7777);
     header.set_uid(stat.st_uid.into());
     header.set_gid(stat.st_gid.into());
     header.set_mtime(stat.st_mtime.try_into().unwrap_or(0));

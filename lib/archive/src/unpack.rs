@@ -9,20 +9,21 @@
 //! - Existing directories keep their owner and mode.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, Uid, chownat, fchmod, fchown, linkat, mkdirat, openat,
+    AtFlags, FileType, Gid, Mode, OFlags, RawMode, Uid, chownat, fchown, linkat, mkdirat, openat,
     renameat, statat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
 
-use crate::walk::open_without_magic;
+use crate::platform::{SEARCH_ONLY, open_without_magic};
 use crate::with_path;
 
 /// Where and how an archive is unpacked.
@@ -86,7 +87,7 @@ impl<'a> Unpacker<'a> {
             ));
         }
 
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let flags = SEARCH_ONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open =
             |dir: &Path| open_without_magic(rustix::fs::CWD, &Path::new(".").join(dir), flags);
         if to.name.is_empty() && !to.path.is_dir() {
@@ -225,7 +226,7 @@ impl<'a> Unpacker<'a> {
         fchown(file, user, group)
             .map_err(|errno| io::Error::other(format!("failed to set owner: {errno}")))?;
         let allowed = if self.to.set_id { 0o7777 } else { 0o1777 };
-        fchmod(file, Mode::from_raw_mode(header.mode()? & allowed))?;
+        file.set_permissions(Permissions::from_mode(header.mode()? & allowed))?;
         let modified = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(header.mtime()?));
         modified.map_or(Ok(()), |modified| file.set_modified(modified))
     }
@@ -243,7 +244,7 @@ impl<'a> Unpacker<'a> {
 }
 
 /// Opens a directory, creating it if missing. Also returns whether it was created.
-fn ensure_directory(parent: &File, name: &OsStr, mode: u32) -> io::Result<(File, bool)> {
+fn ensure_directory(parent: &File, name: &OsStr, mode: RawMode) -> io::Result<(File, bool)> {
     match mkdirat(parent, name, Mode::from_raw_mode(mode)) {
         made @ (Ok(()) | Err(Errno::EXIST)) => Ok((open_directory(parent, name)?, made.is_ok())),
         Err(errno) => Err(errno.into()),

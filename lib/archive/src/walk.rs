@@ -3,16 +3,14 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, fstat, fstatfs, openat2, readlinkat,
-    statat,
-};
+use rustix::fs::{AtFlags, Dir, FileType, OFlags, Stat, fstat, readlinkat, statat};
 use rustix::io::Errno;
 
+use crate::platform::{is_procfs_or_sysfs, open_without_magic};
 use crate::with_path;
 
 /// Maximum directory nesting depth. Each level uses a file descriptor and stack space.
@@ -77,19 +75,8 @@ impl FileEntry {
     /// Whether the file is on procfs or sysfs. Such files don't report their true size, which tar
     /// needs in advance.
     pub(crate) fn is_procfs_or_sysfs(&self) -> bool {
-        let system = self.file().and_then(|file| fstatfs(file).ok());
-        system.is_some_and(|system| matches!(system.f_type, 0x9fa0 | 0x6265_6572))
+        self.file().is_some_and(is_procfs_or_sysfs)
     }
-}
-
-/// Opens a path without following magic links such as `/proc/1/root`, which may lead into another
-/// container of the task.
-pub(crate) fn open_without_magic(
-    parent: BorrowedFd<'_>,
-    path: &Path,
-    flags: OFlags,
-) -> Result<OwnedFd, Errno> {
-    openat2(parent, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS)
 }
 
 /// Rejects a path nested so deeply that the walk could overflow the stack.

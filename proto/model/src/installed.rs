@@ -14,3 +14,6 @@ pub const SCHEDULER_DATA_DIR: &str = "/var/lib/dray-scheduler";
 pub const CLUSTER_KEY: &str = "/var/lib/dray-scheduler-key/cluster.key";
 pub const SCHEDULER_SOCKET: &str = "/run/dray-scheduler/api.sock";
 pub const SCHEDULER_PORT: u16 = 7000;
+
+/// The default directory of `clusterctl local`.
+pub const LOCAL_CLUSTER_DIR: &str = "/var/lib/dray/local";

@@ -217,7 +217,10 @@ mod tests {
             assert!(is_named_well || name == "clusterctl", "{dir} is named {name}");
 
             let manifest = manifest(dir);
-            let tables = manifest.iter().filter(|(key, _)| key.ends_with("dependencies"));
+            let targets =
+                manifest.get("target").into_iter().flat_map(|all| all.as_table().unwrap().values());
+            let entries = manifest.iter().chain(targets.flat_map(|one| one.as_table().unwrap()));
+            let tables = entries.filter(|(key, _)| key.ends_with("dependencies"));
             let dependencies = tables.flat_map(|(_, table)| table.as_table().unwrap().keys());
             for used in dependencies.filter_map(|name| dirs.get(name)) {
                 assert!(

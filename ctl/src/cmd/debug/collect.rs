@@ -6,13 +6,12 @@
 mod logs;
 
 use std::fmt::Display;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use dray_client::{CallError, Client};
 use dray_host::clock::unix_ms;
-use dray_local::Cluster;
 use dray_proto::v1 as wire;
 use serde::Serialize;
 use tonic::Code;
@@ -26,6 +25,7 @@ use crate::cluster_status::status;
 use crate::cmd::describe::latest_related;
 use crate::cmd::version;
 use crate::connection::Connection;
+use crate::local_cluster::daemon_logs;
 use crate::object::{self, Object, ObjectKind};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
@@ -322,15 +322,6 @@ impl<'a> BundleCollector<'a> {
             self.waiting.set_message(self.out, text.to_string());
         }
     }
-}
-
-/// Returns the name and log path of each daemon of the local cluster in `dir`. Empty if there is no
-/// cluster.
-fn daemon_logs(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let Some(cluster) = Cluster::open(dir)? else { return Ok(Vec::new()) };
-    let layout = cluster.layout();
-    let daemons = layout.members().into_iter().filter(|member| member.has_process());
-    Ok(daemons.map(|member| (member.to_string(), layout.log(member))).collect())
 }
 
 /// Converts an object name to a safe file name.

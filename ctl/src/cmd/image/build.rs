@@ -106,6 +106,7 @@ pub(crate) async fn build(
     build: &BuildOptions,
     out: &mut Printer,
 ) -> anyhow::Result<Image> {
+    check_linux(&build.name)?;
     let dockerfile = build.find_dockerfile()?;
     let bases = export_base_images(client, &dockerfile, out).await?;
 
@@ -151,6 +152,8 @@ pub(super) async fn send_local(
     name: &str,
     out: &Printer,
 ) -> anyhow::Result<Image> {
+    check_linux(name)?;
+
     let mut failures = String::new();
     for program in ["buildah", "podman", "docker"] {
         let saved = match program {
@@ -167,6 +170,18 @@ pub(super) async fn send_local(
         "image {source} not found on this machine; to push to Docker Hub, use docker.io/USER/NAME \
          as the target{failures}"
     )
+}
+
+/// Fails on other systems, which have neither buildah nor the `/proc` of [`AnonymousFile`].
+fn check_linux(image: &str) -> anyhow::Result<()> {
+    ensure!(
+        cfg!(target_os = "linux"),
+        "only on Linux can clusterctl build or read a local image; use Docker or podman:\n  \
+         docker build --platform linux/amd64 -t {image} DIRECTORY\n  \
+         docker save {image} -o image.tar\n  \
+         clusterctl image import image.tar"
+    );
+    Ok(())
 }
 
 /// Exports the Dockerfile's base images from the cluster, skipping those that the cluster doesn't
