@@ -205,6 +205,8 @@ fn errors_include_line_numbers() {
         ("volumes: ['./large:/d']", 4, "exceeds the limit"),
         ("volumes: ['./linked:/d']", 4, "points outside the mount"),
         ("volumes: ['./a.conf:/a.conf']", 4, "./a.conf not found"),
+        ("volumes: ['v:/d', './a.pem:/d/a.pem']", 4, "./a.pem not found"),
+        ("volumes: ['v:/d', './logs:/d/logs']", 4, "nested volumes"),
         (
             "expose: [1]\n  b: {image: i, network_mode: 'service:a', ports: [1]}",
             5,

@@ -163,14 +163,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
         return Ok(());
     }
 
-    if let Some(outer) = around.find(|outer| outer.is_volume()) {
-        return Err(node.diagnostic(format!(
-            "not supported: nested volumes; remove this entry to store these files in the volume \
-             at {}",
-            outer.target
-        )));
-    }
-
+    // This comes first, because a file that is missing would otherwise pass for a nested volume.
     let (name, definition) = match &mount.source {
         MountSource::Named(name) => (sanitize_name(name), cx.defined("volumes", name, node)?),
         MountSource::Empty(path) => (directory_name(mount, path)?, node),
@@ -183,6 +176,15 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
             node,
         ),
     };
+
+    if let Some(outer) = around.find(|outer| outer.is_volume()) {
+        return Err(node.diagnostic(format!(
+            "not supported: nested volumes; remove this entry to store these files in the volume \
+             at {}",
+            outer.target
+        )));
+    }
+
     if is_external(definition)? {
         return Err(definition.diagnostic("not supported: external volumes, because the service would start with an empty one; remove `external` and copy the data in with `clusterctl cp`"));
     }
