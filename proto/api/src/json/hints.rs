@@ -186,8 +186,11 @@ const VALUES: &[(&str, &str, &str)] = &[
     ("kind", "ConfigMap", "use `apiVersion: dray/v1` and `kind: Config`"),
     ("kind", "Ingress", "put the routes into the workload: `ingress: [{ host: shop.example.com, \
                          port: 8080 }]`"),
-    ("kind", "Service", "remove this document: every workload has a service IP and a DNS name, \
-                         and `publish` exposes a port"),
+    ("kind", "Service", "every workload has a service IP and a DNS name, so move this into the \
+                         workload. Name the workload like the Service, or give its clients \
+                         `hostAliases: { SERVICE: WORKLOAD }`. List each `targetPort` in the \
+                         container's `ports: [{ port: 8080 }]`, with `publish` for a `nodePort`. \
+                         The service IP doesn't map ports, so clients must use the `targetPort`"),
     ("kind", "PersistentVolumeClaim PersistentVolume", VOLUMES),
     ("kind", "HorizontalPodAutoscaler", "use the workload's `spec.autoscaling`"),
     ("kind", "PodDisruptionBudget", "use the workload's `spec.disruptionBudget`"),

@@ -288,6 +288,16 @@ spec:
 }
 
 #[test]
+fn service_is_told_where_its_name_and_ports_go() {
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: db}}";
+    let problems = load_text(service).unwrap_err();
+
+    for advice in ["Name the workload like the Service", "clients must use the `targetPort`"] {
+        assert!(problems.contains(advice), "{problems}");
+    }
+}
+
+#[test]
 fn guessed_container_fields_get_a_working_example() {
     for (guess, advice) in [
         ("port: 80", "`ports: [{ port: 80 }]`"),
