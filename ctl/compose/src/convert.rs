@@ -168,6 +168,7 @@ fn manifest(
     }
 
     add_containers(&mut spec, group, containers);
+    group.run_setup_once(main, &mut spec, cx.report);
     for extra in group.active().filter_map(|service| service.node.find("x-dray")) {
         merge(&mut spec, extra.clone());
     }

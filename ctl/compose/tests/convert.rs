@@ -120,6 +120,31 @@ fn converts_workload_keys() {
 }
 
 #[test]
+fn setup_service_that_shares_a_volume_runs_once() {
+    // The task's restart mode, and its main container.
+    for (first, second, mode, main) in [
+        ("restart: always", "restart: on-failure", "onFailure", "a"),
+        ("restart: 'no'", "restart: always", "onFailure", "b"),
+        ("deploy: {restart_policy: {condition: none}}", "user: me", "onFailure", "b"),
+        ("restart: always", "restart: on-failure, expose: [80]", "always", "a"),
+        ("restart: always", "user: me", "always", "a"),
+        ("restart: 'no'", "restart: 'no'", "never", "a"),
+    ] {
+        let second = format!("b: {{image: i, volumes: ['v:/v'], {second}}}");
+        let text = service(&format!("volumes: ['v:/v']\n    {first}\n  {second}"));
+        let project = project(&[&text]).unwrap();
+
+        let template = &spec(&project)["template"];
+        assert_eq!(template["restart"]["mode"], mode, "{text}");
+        assert_eq!(template["containers"][0]["name"], main, "{text}");
+        assert_eq!(project.workloads[0].manifest.name(), main, "{text}");
+
+        let warns = project.warnings.iter().any(|note| note.text.contains("only on failure"));
+        assert_eq!(warns, mode == "onFailure" && text.contains("always"), "{text}");
+    }
+}
+
+#[test]
 fn a_project_is_a_namespace() {
     let keys = "environment: {PASS: x}\n    secrets: [My_Key]\n  b: {build: ., secrets: [My_Key]}";
     let project = project(&[&(service(keys) + "secrets: {My_Key: {external: true}}")]).unwrap();

@@ -66,16 +66,22 @@ fn workload_name(service: &str) -> String {
     if name == "node" { "node-service".into() } else { name }
 }
 
+fn restart_mode(spec: &Node) -> Option<&str> {
+    spec.find("template.restart.mode")?.text().ok()
+}
+
 fn must_share_task(service: &Service<'_>, earlier: &Service<'_>) -> bool {
     service.mounts.iter().any(|own| earlier.mounts.iter().any(|other| own.shares_volume(other)))
         || service.dependencies.iter().any(|need| need.shares_task && need.on == earlier.name)
 }
 
 /// Picks the Compose service that gives a workload its name and policies: the first one, preferring
-/// long-running services and then those without a profile.
+/// long-running services, then those without a profile, and then those that are no setup step.
 fn primary_service<'a>(services: impl Iterator<Item = &'a Service<'a>>) -> Option<&'a Service<'a>> {
-    services
-        .min_by_key(|service| (service.runs_to_completion, service.node.find("profiles").is_some()))
+    services.min_by_key(|service| {
+        let has_profile = service.node.find("profiles").is_some();
+        (service.runs_to_completion, has_profile, service.may_be_setup())
+    })
 }
 
 impl<'a> ServiceGroup<'a> {
@@ -108,18 +114,63 @@ impl<'a> ServiceGroup<'a> {
             })
     }
 
-    /// Returns the enabled Compose services in the order of the manifest's container list. A task's
-    /// first container starts last, so if one service waits for another, the last long-running one
-    /// moves to the front.
+    /// Returns the enabled Compose services in the order of the manifest's container list, whose
+    /// first is the main container.
     pub(super) fn containers(&self) -> Vec<&'a Service<'a>> {
         let mut all: Vec<_> = self.active().collect();
-        let has_order = all.iter().any(|service| self.is_awaited(service));
-        if let Some(last) =
-            all.iter().rposition(|service| !service.runs_to_completion).filter(|_| has_order)
-        {
-            all[..=last].rotate_right(1);
+        if let Some(main) = self.main_container(&all) {
+            all[..=main].rotate_right(1);
         }
         all
+    }
+
+    /// Returns the index of the service that must become the main container, if the order of
+    /// `services` doesn't do. The main container starts last, and its exit ends the task.
+    fn main_container(&self, services: &[&Service<'_>]) -> Option<usize> {
+        let can_be_main = |service: &&Service<'_>| {
+            !service.runs_to_completion && !service.may_be_setup() && !self.is_awaited(service)
+        };
+
+        if services.iter().any(|service| self.is_awaited(service)) {
+            let last = services.iter().rposition(|service| !service.runs_to_completion);
+            services.iter().rposition(can_be_main).or(last)
+        } else if services.iter().any(|service| service.may_be_setup()) {
+            services.iter().position(can_be_main)
+        } else {
+            None
+        }
+    }
+
+    /// Returns a setup service that can exit without ending the task.
+    fn setup_sidecar(&self) -> Option<&'a Service<'a>> {
+        let mut containers = self.containers().into_iter().filter(|service| !self.is_init(service));
+        if containers.next()?.may_be_setup() {
+            return None;
+        }
+        containers.find(|service| service.may_be_setup())
+    }
+
+    /// Keeps a setup service from running again after it has succeeded. A task has one restart
+    /// policy, so the other containers then also restart only on failure.
+    pub(super) fn run_setup_once(
+        &self,
+        main: &Service<'_>,
+        spec: &mut Node,
+        report: &mut Diagnostics,
+    ) {
+        let Some(setup) = self.setup_sidecar() else { return };
+        if restart_mode(spec) != Some("always") {
+            return;
+        }
+
+        spec.set("template.restart.mode", setup.node.with_text("onFailure"));
+        let warning = format!(
+            "restarts only on failure, so that service {setup} in the same task runs once; to \
+             restart it always, let it depend on {setup} with `condition: \
+             service_completed_successfully`",
+            setup = setup.name
+        );
+        report.warn(main.node.find("restart").unwrap_or(main.node), warning);
     }
 
     /// Returns the dependencies (`depends_on`) of this group of Compose services on other
@@ -169,7 +220,11 @@ impl<'a> ServiceGroup<'a> {
                 "runs as a container of workload/{} because they share a volume or namespace; the \
                  containers share one IP address and cannot listen on the same port", self.name));
 
+            let runs_once = service.may_be_setup() && restart_mode(spec) == Some("onFailure");
             for key in TASK_LEVEL_KEYS.iter().filter(|_| !service.runs_to_completion) {
+                if runs_once && *key == "restart" {
+                    continue;
+                }
                 if let Some(own) =
                     service.node.find(key).filter(|own| Some(*own) != main.node.find(key))
                 {

@@ -73,6 +73,23 @@ impl<'a> Service<'a> {
     pub(super) fn dependency_on(&self, other: &Service<'a>) -> Option<&'a Node> {
         self.dependencies.iter().find(|need| need.on == other.name).map(|need| need.node)
     }
+
+    /// Whether the service may be a setup step that nothing waits for: its restart policy says not
+    /// to restart it after it has succeeded, and nothing marks it as a server. It may still be a
+    /// worker that never exits, so it can't become an init container.
+    pub(super) fn may_be_setup(&self) -> bool {
+        let policy = match self.node.find("deploy.restart_policy") {
+            Some(policy) => policy.find("condition"),
+            None => self.node.find("restart"),
+        };
+        let mode = policy.and_then(|word| word.text().ok()?.split(':').next());
+        let stays_exited = matches!(mode, Some("no" | "false" | "none" | "on-failure"));
+
+        let server_keys = ["ports", "expose", "healthcheck.test"];
+        let is_server = server_keys.iter().any(|key| self.node.find(key).is_some());
+
+        stays_exited && !is_server && !self.runs_to_completion
+    }
 }
 
 /// Sorts items topologically, dependencies first. `describe` builds the error message for a cycle.
