@@ -2,8 +2,8 @@
 //!
 //! CRIU installs the filter in every process that it restores, while the task is frozen. Each time,
 //! the kernel compiles it and runs it for every syscall number. `seccompiler` needs a filter per
-//! action and five instructions per syscall, so this module searches ranges of syscall numbers
-//! instead:
+//! action and five instructions per syscall, and `docs/decisions.md` has the figures of libseccomp.
+//! This module searches ranges of syscall numbers instead:
 //!
 //! ```text
 //! other architecture: kill ─► binary search for the number's range ─► the range's rules, in order ─► default action
@@ -218,6 +218,9 @@ fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<u32, Seccomp
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
+    use oci_spec::runtime::LinuxSyscall;
     use serde_json::json;
 
     use super::*;
@@ -225,8 +228,9 @@ mod tests {
     use crate::sys::try_call;
 
     /// Runs a filter as the kernel does, on the 32-bit words of `struct seccomp_data`.
-    fn run(filter: &SeccompFilter, architecture: u32, number: u32, argument: u32) -> u32 {
-        let data = [number, architecture, 0, 0, argument, 0, argument, 0, argument, 0];
+    fn run(filter: &SeccompFilter, architecture: u32, number: u32, arguments: [u32; 3]) -> u32 {
+        let [first, second, third] = arguments;
+        let data = [number, architecture, 0, 0, first, 0, second, 0, third, 0];
         let mut at = 0;
         let mut loaded = 0;
         loop {
@@ -296,7 +300,7 @@ mod tests {
             for (number, argument) in
                 numbers.clone().flat_map(|number| arguments.clone().map(move |one| (number, one)))
             {
-                let got = run(&filter, AUDIT_ARCH_X86_64, number, argument);
+                let got = run(&filter, AUDIT_ARCH_X86_64, number, [argument; 3]);
                 assert_eq!(
                     got,
                     expected(&spec, number, argument.into()),
@@ -304,9 +308,96 @@ mod tests {
                 );
             }
 
-            assert_eq!(run(&filter, 0x4000_0003, 0, 0), libc::SECCOMP_RET_KILL_PROCESS);
+            assert_eq!(run(&filter, 0x4000_0003, 0, [0; 3]), libc::SECCOMP_RET_KILL_PROCESS);
             assert!(filter.0.len() < 400, "{} instructions", filter.0.len());
         }
+    }
+
+    #[test]
+    fn filter_decides_every_call_as_libseccomp_does() {
+        let profiles = parts_that_libseccomp_can_express(&default_seccomp());
+        for (profile, (theirs, unknown)) in profiles.iter().zip(libseccomp(&profiles)) {
+            let ours = SeccompFilter::compile(profile).expect("compile");
+            let check = |number, arguments| {
+                assert_eq!(
+                    run(&ours, AUDIT_ARCH_X86_64, number, arguments),
+                    run(&theirs, AUDIT_ARCH_X86_64, number, arguments),
+                    "syscall {number}{arguments:?}"
+                );
+            };
+
+            assert!(unknown.len() < 10, "libseccomp doesn't know {unknown:?}");
+            let unknown: Vec<u32> = unknown.iter().map(|name| number_of(name)).collect();
+            for number in (0..600).filter(|number| !unknown.contains(number)) {
+                check(number, [0; 3]);
+            }
+
+            for rule in profile.syscalls().iter().flatten().filter(|rule| rule.args().is_some()) {
+                for arguments in arguments_near(rule) {
+                    check(number_of(&rule.names()[0]), arguments);
+                }
+            }
+        }
+    }
+
+    /// Returns one profile with all unconditional rules, and one for each other rule. libseccomp
+    /// compares an argument only once in a rule, and ignores a syscall's conditional rules if it
+    /// also has an unconditional one.
+    fn parts_that_libseccomp_can_express(whole: &LinuxSeccomp) -> Vec<LinuxSeccomp> {
+        let rules = whole.syscalls().iter().flatten().cloned();
+        let (conditional, plain): (Vec<_>, Vec<_>) = rules.partition(|rule| rule.args().is_some());
+
+        let mut parts = vec![plain];
+        for mut rule in conditional {
+            let mut conditions = rule.args().clone().unwrap_or_default();
+            conditions.dedup_by_key(|condition| condition.index());
+            rule.set_args(Some(conditions));
+            parts.push(vec![rule]);
+        }
+
+        parts.into_iter().map(|rules| whole.clone().set_syscalls(Some(rules)).clone()).collect()
+    }
+
+    /// Returns libseccomp's filter for each profile, and the syscalls that are too new for it.
+    fn libseccomp(profiles: &[LinuxSeccomp]) -> Vec<(SeccompFilter, Vec<String>)> {
+        type Compiled = (Vec<(u32, u8, u8, u32)>, Vec<String>);
+
+        let script = include_str!("filter/libseccomp.py");
+        let input = json!(profiles).to_string();
+        let output = Command::new("python3").args(["-c", script, &input]).output().expect("run");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+        let mut filters = Vec::new();
+        for (code, unknown) in
+            serde_json::from_slice::<Vec<Compiled>>(&output.stdout).expect("JSON")
+        {
+            let code = code.into_iter().map(|(code, yes, no, k)| Instruction(code, yes, no, k));
+            filters.push((SeccompFilter(code.collect()), unknown));
+        }
+
+        assert_eq!(filters.len(), profiles.len());
+        filters
+    }
+
+    /// Returns all combinations of the values at which one of a rule's conditions changes.
+    fn arguments_near(rule: &LinuxSyscall) -> Vec<[u32; 3]> {
+        let mut values = vec![0, u32::MAX];
+        for condition in rule.args().iter().flatten() {
+            let value = u32::try_from(condition.value()).expect("32 bits");
+            values.extend([value.wrapping_sub(1), value, value.wrapping_add(1)]);
+        }
+
+        let mut all = Vec::new();
+        for &first in &values {
+            for &second in &values {
+                all.extend(values.iter().map(|&third| [first, second, third]));
+            }
+        }
+        all
+    }
+
+    fn number_of(syscall: &str) -> u32 {
+        syscall.parse::<Sysno>().expect("a syscall").id().cast_unsigned()
     }
 
     #[test]
