@@ -38,13 +38,14 @@ use dray_proto::internal::{
     RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse, StoredCheckpoint, StoredImages,
     YieldFloatingIpRequest, YieldFloatingIpResponse,
 };
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::{
     Chunk, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, ImportCheckpointRequest,
     ImportImageRequest, ListConnectionsResponse, LogsRequest, LogsResponse, TaskConnections,
 };
 use tokio::net::TcpListener;
 use tokio_stream::StreamExt as _;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;

@@ -4,13 +4,14 @@
 //!   generated.
 //! - [`convert`] converts between wire and model types, except for manifests, which `dray-api`
 //!   converts.
+//! - [`rpc`] is what the generated clients and servers run on.
 //! - [`time`] converts timestamps and durations.
 //! - [`status`] has the reasons and details of errors.
 
 #![forbid(unsafe_code)]
 
-mod codec;
 pub mod convert;
+pub mod rpc;
 pub mod status;
 pub mod time;
 pub mod version;

@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use dray_client::Client;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::attach_request::Message as Input;
 use dray_proto::v1::attach_response::Message as Output;
 use dray_proto::v1::{AttachRequest, AttachResponse, AttachStart, Attached};
 use keys::DetachKeys;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
-use tonic::{Code, Streaming};
+use tonic::Code;
 
 use super::exec::{terminal_size, termination_signal};
 use crate::output::Printer;

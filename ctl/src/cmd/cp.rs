@@ -10,6 +10,7 @@ use bytes::Bytes;
 use dray_archive::{Destination, pack, top_name, unpack};
 use dray_client::{CallError, Channel, Client, Kind};
 use dray_model::namespace::qualify;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::copy_in_request::Message;
 use dray_proto::v1::copy_out_response::Message as ResponseMessage;
 use dray_proto::v1::{CopyInRequest, CopyInStart, CopyOutRequest, CopyOutResponse, Task};
@@ -18,7 +19,6 @@ use tokio::task::spawn_blocking;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
-use tonic::Streaming;
 
 use super::EXIT_INTERRUPTED;
 use crate::error::{UsageError, bail_usage};

@@ -5,12 +5,12 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use dray_client::{CallError, Client};
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::exec_request::Message as Input;
 use dray_proto::v1::exec_response::Message as Output;
 use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart, TerminalSize};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
-use tonic::Streaming;
 
 use crate::env_var::parse_env_var;
 use crate::error::bail_usage;

@@ -12,11 +12,12 @@ use std::time::Duration;
 use dray_api::Object as _;
 use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy};
 use dray_model::ids::TaskId;
+use dray_proto::rpc::Streaming;
 use dray_proto::time::{self, WireTime};
 use dray_proto::v1::{LogLine, LogsRequest, LogsResponse, Stream, Task, Workload};
 use futures::{StreamExt, TryStreamExt, stream};
 use lines::LineAssembler;
-use tonic::{Code, Streaming};
+use tonic::Code;
 
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, bare_name, tasks_of};

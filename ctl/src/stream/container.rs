@@ -4,10 +4,11 @@ use std::cell::RefCell;
 
 use anyhow::Context;
 use dray_client::{CallError, Channel, Client, RESPONSE_BYTES_MAX};
+use dray_proto::rpc::{Payload, Streaming};
 use dray_proto::v1::container_service_client::ContainerServiceClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use crate::error::UsageError;
 use crate::object::{ObjectKind, bare_name};
@@ -80,6 +81,6 @@ pub(crate) async fn open_streams<Q: Clone, A>(
 }
 
 /// Receives the next message of a response stream, or `None` at its end.
-pub(crate) async fn next<A>(responses: &mut Streaming<A>) -> Result<Option<A>, CallError> {
+pub(crate) async fn next<A: Payload>(responses: &mut Streaming<A>) -> Result<Option<A>, CallError> {
     Ok(responses.message().await?)
 }

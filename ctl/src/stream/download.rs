@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::Chunk;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
-use tonic::Streaming;
 
 use super::container::next;
 use crate::output::Printer;

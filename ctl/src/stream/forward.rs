@@ -1,11 +1,11 @@
 //! Tunnels local connections to task ports through a scheduler.
 
 use dray_client::Client;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::forward_request::Message;
 use dray_proto::v1::{ForwardRequest, ForwardResponse, ForwardStart};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::sync::mpsc;
-use tonic::Streaming;
 
 use super::container::{containers, open_streams};
 

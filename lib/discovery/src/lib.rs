@@ -18,12 +18,13 @@ use dray_pki::tls::Credentials;
 use dray_proto::internal::agent_message::Message;
 use dray_proto::internal::session_service_client::SessionServiceClient;
 use dray_proto::internal::{AgentMessage, Hello, SchedulerMessage};
+use dray_proto::rpc::Streaming;
 use dray_proto::status::{Reason, cause, is_distrust, leader_hint};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Status, Streaming};
 
 /// The delays between connection attempts.
 const CONNECT_BACKOFF: Backoff =

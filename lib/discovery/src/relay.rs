@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use dray_proto::internal::RelayedBytes;
 use dray_proto::internal::session_service_client::SessionServiceClient;
+use dray_proto::rpc::Streaming;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
 use tonic::transport::Channel;
 
 const CHUNK_BYTES: usize = 16 << 10;

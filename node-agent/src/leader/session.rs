@@ -29,9 +29,9 @@ use dray_proto::internal::{
     AgentMessage, CatalogApplied, Heartbeat, Hello, Renewal, Report, SchedulerMessage,
     TransferProgress, VolumeOnDisk, Welcome,
 };
+use dray_proto::rpc::Streaming;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
-use tonic::Streaming;
 
 use super::{ReportSources, SessionContext};
 use crate::handle::{NodeMessage, publish};

@@ -24,14 +24,15 @@ use dray_model::migration::Side;
 use dray_proto::internal::pages_request::Message;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
 use dray_proto::internal::{PagesRequest, PagesResponse, PagesStart, PagesWanted};
+use dray_proto::rpc::Streaming;
 use dray_runtime::{Adopted, Container, ContainerPhase};
 use futures::future::join_all;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Status, Streaming};
 
 use super::MigrationTarget;
 use crate::instance::{InstanceContainer, active_containers, find};

@@ -13,9 +13,10 @@ use dray_model::ids::{Epoch, InstanceId, MigrationId};
 use dray_model::migration::Side;
 use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStored, migrate_response};
+use dray_proto::rpc::Streaming;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::MigrationTarget;
 use super::store::StoreCommand;

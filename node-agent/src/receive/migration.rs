@@ -16,8 +16,9 @@ use dray_model::assignment::VolumeAction;
 use dray_model::ids::MigrationId;
 use dray_model::migration::{MigrationStep, Side};
 use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStart, migrate_response};
+use dray_proto::rpc::Streaming;
 use tokio::sync::{mpsc, oneshot};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::MigrationTarget;
 use super::filesystems::{IncomingFilesystems, mounts_to_take, why_devices_change};

@@ -8,9 +8,10 @@ use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{
     MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, migrate_response,
 };
+use dray_proto::rpc::Streaming;
 use dray_proto::status::agent_error_message;
 use futures::{Stream, StreamExt as _};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::inbox::{Inbox, ReceivedTask};
 use super::restore::PreparedRestore;

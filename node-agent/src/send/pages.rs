@@ -18,8 +18,9 @@ use dray_model::ids::{Epoch, InstanceId, MigrationId};
 use dray_model::migration::Side;
 use dray_proto::internal::pages_request::Message;
 use dray_proto::internal::{PagesRequest, PagesResponse, PagesWanted};
+use dray_proto::rpc::Streaming;
 use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::MigrationSource;
 use crate::instance::{InstanceContainer, active_containers};

@@ -18,13 +18,14 @@ use dray_proto::internal::{
     MigrateFreezing, MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, OfferRequest,
     OfferResponse,
 };
+use dray_proto::rpc::Streaming;
 use dray_proto::status::agent_error_message;
 use futures::StreamExt as _;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::task::DumpCandidate;
 use super::{MigrationSource, version};

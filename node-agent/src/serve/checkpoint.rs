@@ -10,9 +10,10 @@ use dray_model::NodeName;
 use dray_model::ids::CheckpointName;
 use dray_proto::convert::to_json;
 use dray_proto::internal::{FetchCheckpointRequest, StoredCheckpoint};
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::import_checkpoint_request::Message;
 use dray_proto::v1::{Chunk, ImportCheckpointRequest};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::files::PathContext as _;
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};

@@ -9,6 +9,7 @@ mod usage;
 use dray_proto::convert::usage_sample;
 use dray_proto::internal::StoredImage;
 use dray_proto::internal::node_container_service_server::NodeContainerService;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::get_usage_history_request::Subject;
 use dray_proto::v1::{
     AttachRequest, AttachResponse, CommitRequest, CopyInRequest, CopyInResponse, CopyOutRequest,
@@ -16,7 +17,7 @@ use dray_proto::v1::{
     StatsRequest, StatsResponse, TopRequest, TopResponse,
 };
 use futures::stream::{self, BoxStream, StreamExt};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use super::{AgentService, RpcResult, require_scheduler};
 use crate::rpc::{self, ResponseStream};

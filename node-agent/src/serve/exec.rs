@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use anyhow::anyhow;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::exec_request::Message;
 use dray_proto::v1::exec_response::Message as ResponseMessage;
 use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart};
@@ -18,7 +19,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::AgentService;
 use super::pipes::{async_fd, write_all};

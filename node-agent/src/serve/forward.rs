@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use dray_model::ids::TaskId;
 use dray_network::NetNs;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::forward_request::Message;
 use dray_proto::v1::{ForwardRequest, ForwardResponse};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -14,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::AgentService;
 use crate::instance::live;

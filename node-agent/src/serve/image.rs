@@ -6,11 +6,12 @@ use std::io::{Error, Read, Seek};
 use anyhow::{Context as _, Result, ensure};
 use dray_image::{ImageConfig, ImageReference, ImportError, ImportOptions, ImportedImage};
 use dray_proto::internal::{StoredImage, StoredImages};
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::ImportImageRequest;
 use dray_proto::v1::import_image_request::Message;
 use tokio_stream::StreamExt;
 use tokio_util::io::{StreamReader, SyncIoBridge};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::machine::{Machine, blocking};
 use crate::rpc;

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use dray_model::ids::{NodeName, TaskId};
 use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
+use dray_proto::rpc::{Payload, Streaming};
 use dray_scheduler_core::place::waiting::reason;
 use dray_scheduler_core::{Refusal, State};
 use futures::TryStreamExt;
 use futures::future::OptionFuture;
 use tonic::transport::Channel;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use super::Api;
 use super::error::{refusal_status, relayed};
@@ -90,7 +91,7 @@ impl AgentConnection {
 
     /// Forwards a node agent's gRPC response stream to the API client. A revocation cancels the
     /// agent's call, and so kills a command, even while the client doesn't read.
-    pub(super) fn relay<T: Send + 'static>(
+    pub(super) fn relay<T: Payload>(
         &self,
         response: RpcResult<Streaming<T>>,
     ) -> RpcResult<ResponseStream<T>> {

@@ -8,12 +8,13 @@ use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::spec::Labels;
 use dray_proto::convert::subject_from_json;
 use dray_proto::internal::{FetchCheckpointRequest, StoredCheckpoint};
+use dray_proto::rpc::Streaming;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::checkpoints::{chain, restorable};
 use dray_scheduler_core::command::{CheckpointRequest, ImportedCheckpoint};
 use dray_scheduler_core::{Change, Op, Refusal, Reply, State, conditions};
 use imbl::OrdMap;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 use wire::checkpoint_service_server::CheckpointService;
 use wire::import_checkpoint_request::Message;
 

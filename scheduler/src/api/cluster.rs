@@ -1,10 +1,11 @@
 //! `ClusterService`: status, membership, backups and recovery.
 
 use dray_proto::internal::VoterStatus;
+use dray_proto::rpc::Streaming;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::{Op, Reply, State};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 use wire::cluster_service_server::ClusterService;
 
 use super::error::parse_field;

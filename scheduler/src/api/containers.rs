@@ -11,11 +11,12 @@ use dray_host::clock::unix_ms;
 use dray_model::image::normalized;
 use dray_model::object::user::Role;
 use dray_model::{Task, TaskId, TaskPhase, Workload, namespace};
+use dray_proto::rpc::Streaming;
 use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::State;
 use futures::{StreamExt, stream};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 use wire::container_service_server::ContainerService;
 use wire::exec_request::Message::Start;
 

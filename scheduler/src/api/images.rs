@@ -13,12 +13,13 @@ use dray_model::image::{Image, ImageCharge, PullPolicy, normalized};
 use dray_model::spec::Template;
 use dray_proto::internal::StoredImage;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::command::ImportedImage;
 use dray_scheduler_core::{Change, Command, Op, Refusal, State, apply};
 use imbl::OrdMap;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status};
 use wire::image_service_server::ImageService;
 use wire::import_image_request::Message::Start;
 

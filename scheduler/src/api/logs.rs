@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use dray_model::{NodeName, TaskId, TaskPhase};
+use dray_proto::rpc::Streaming;
 use dray_proto::status::root_cause;
 use dray_proto::v1::{LogsRequest, LogsResponse};
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::Api;
 use super::error::{parse_field, relayed};

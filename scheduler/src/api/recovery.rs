@@ -8,6 +8,7 @@ use dray_model::Node;
 use dray_model::{ClusterId, LogMismatch};
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::VoterStatus;
+use dray_proto::rpc::Streaming;
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
@@ -16,7 +17,7 @@ use dray_scheduler_core::membership::Members;
 use futures::future::join_all;
 use futures::stream;
 use tokio::task::spawn_blocking;
-use tonic::{Status, Streaming};
+use tonic::Status;
 use wire::restore_cluster_request::Message;
 
 use super::Api;

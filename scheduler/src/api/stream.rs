@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dray_model::NodeName;
+use dray_proto::rpc::{Payload, Streaming};
 use futures::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use super::error::relayed;
 use crate::cluster::RpcResult;
@@ -104,10 +105,7 @@ fn unless_stalled<T>(
 
 /// Chains a client's first message and remaining stream into one stream for an agent. If the
 /// client's stream fails, the agent sees a normal end of stream.
-pub(super) fn prepend<T: Send + 'static>(
-    first: T,
-    rest: Streaming<T>,
-) -> impl Stream<Item = T> + Send {
+pub(super) fn prepend<T: Payload>(first: T, rest: Streaming<T>) -> impl Stream<Item = T> + Send {
     stream::iter([first]).chain(tokio_stream::StreamExt::map_while(rest, Result::ok))
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use dray_model::volume::VolumeBase;
 use dray_model::volume::VolumeReplica;
 use dray_model::{NodeName, TaskId, Volume, VolumeDir, VolumeId};
+use dray_proto::rpc::Streaming;
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::{internal, v1 as wire};
@@ -18,7 +19,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use imbl::OrdMap;
 use internal::store_volume_request::Message as RequestMessage;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 use wire::import_volume_request::Message;
 use wire::volume_service_server::VolumeService;
 

@@ -22,6 +22,7 @@ use dray_model::catalog::CatalogChange;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
+use dray_proto::rpc::Streaming;
 use dray_scheduler_core::Refusal;
 use map::EndpointMap;
 use parking_lot::Mutex;
@@ -29,7 +30,7 @@ use subscribers::{StreamId, Subscribers};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 use wire::endpoint_service_server::EndpointServiceServer;
 
 use crate::access::auth;

@@ -7,13 +7,14 @@ use dray_proto::internal::{
     RaftStatusRequest, SubmitRequest, SubmitResponse, TransferProgress, TransfersRequest,
     UsageRequest, VoterStatus,
 };
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::{AuditEntry, ExportAuditLogRequest};
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use crate::access::audit::AuditLog;
 use crate::access::auth;

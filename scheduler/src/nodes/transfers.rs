@@ -10,8 +10,9 @@ use dray_model::migration::TransferStatus;
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
+use dray_proto::rpc::Streaming;
 use tokio::sync::{mpsc, watch};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::cluster::Cluster;
 

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use dray_client::Channel;
 use dray_model::assignment::{Assignment, AssignmentDiff};
+use dray_proto::rpc::Streaming;
 use dray_proto::{internal, v1 as wire};
 use dray_scheduler_core::codec::encode_command;
 use dray_scheduler_core::command::ImportedImage;
@@ -15,7 +16,7 @@ use internal::session_service_client::SessionServiceClient;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::lab::{TEST_TIMEOUT, TestCluster};
 

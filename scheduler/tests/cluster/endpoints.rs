@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use dray_model::DesiredState;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
+use dray_proto::rpc::Streaming;
 use dray_proto::{internal, v1 as wire};
 use futures::future::join_all;
 use internal::agent_message::Message;
@@ -13,7 +14,7 @@ use internal::endpoint_service_client::EndpointServiceClient;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 use wire::migration_service_client::MigrationServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 

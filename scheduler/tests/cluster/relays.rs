@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dray_api::Object;
 use dray_pki::tls::Credentials;
+use dray_proto::rpc::Streaming;
 use dray_proto::status::{Reason, violations};
 use dray_proto::time::from_ms;
 use dray_proto::{internal, v1 as wire};
@@ -16,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status};
 use wire::checkpoint_service_client::CheckpointServiceClient;
 use wire::container_service_client::ContainerServiceClient;
 use wire::exec_request::Message as Input;

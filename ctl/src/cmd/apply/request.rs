@@ -4,11 +4,12 @@ use anyhow::Context;
 use dray_api::manifest::Definition;
 use dray_client::{CallError, Channel, Client, RESPONSE_BYTES_MAX, request_id};
 use dray_model::validate::Violation;
+use dray_proto::rpc::Streaming;
 use dray_proto::status::{Reason, root_cause, violations};
 use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::apply_service_client::ApplyServiceClient;
 use dray_proto::v1::{ApplyRequest, ApplyResponse, Document, PullProgress};
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use crate::cmd::image::progress::ProgressLine;
 use crate::manifest::{Manifest, ManifestProblem, ManifestProblems};

@@ -5,10 +5,10 @@ use anyhow::Context;
 use dray_api::json::Json;
 use dray_client::{CallError, Client, RetryPolicy};
 use dray_model::image::is_host;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::image_event::Event;
 use dray_proto::v1::image_service_client::ImageServiceClient;
 use dray_proto::v1::{Image, ImageEvent, PullImageRequest, PushImageRequest, SearchImagesRequest};
-use tonic::Streaming;
 
 use super::progress::ProgressLine;
 use super::{build, report};

@@ -13,11 +13,11 @@ use dray_model::{Backoff, LogPosition};
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::endpoint_service_client::EndpointServiceClient;
 use dray_proto::internal::{EndpointSubscriptionRequest, EndpointUpdateResponse};
+use dray_proto::rpc::Streaming;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tonic::Streaming;
 
 use crate::handle::NodeHandle;
 use crate::machine::Machine;

@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use anyhow::Context as _;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::attach_request::Message;
 use dray_proto::v1::attach_response::Message as ResponseMessage;
 use dray_proto::v1::{AttachRequest, AttachResponse, Attached};
@@ -12,7 +13,7 @@ use dray_runtime::AttachPacket;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::machine::blocking;
 use crate::rpc::{self, ResponseSender, ResponseStream};

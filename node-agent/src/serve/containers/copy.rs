@@ -8,6 +8,7 @@ use std::process::Output;
 
 use dray_model::MigrationPhase;
 use dray_model::assignment::Assignment;
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::copy_in_request::Message;
 use dray_proto::v1::copy_out_response::Message as ResponseMessage;
 use dray_proto::v1::{
@@ -20,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::rpc::{ResponseSender, ResponseStream};
 use crate::serve::AgentService;

@@ -14,11 +14,12 @@ use dray_proto::internal::store_volume_request::Message;
 use dray_proto::internal::{
     StoreVolumeRequest, StoreVolumeResponse, StoreVolumeStart, StoredVolume,
 };
+use dray_proto::rpc::Streaming;
 use dray_proto::v1::Chunk;
 use dray_volume::{BlockReceiver, is_volume, sync_parent};
 use tokio_stream::StreamExt as _;
 use tokio_util::io::{StreamReader, SyncIoBridge};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::snapshot::{Snapshotter, read_array, read_snapshot};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};

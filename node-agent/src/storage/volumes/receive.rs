@@ -9,11 +9,12 @@ use dray_model::{NodeName, VolumeDir};
 use dray_proto::internal::replicate_volume_request::Message;
 use dray_proto::internal::replicate_volume_response::Message as ResponseMessage;
 use dray_proto::internal::{ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse};
+use dray_proto::rpc::Streaming;
 use dray_volume::{LinkId, LocalReplica};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_util::io::{StreamReader, SyncIoBridge};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::VolumeService;
 use super::snapshot::read_snapshot;

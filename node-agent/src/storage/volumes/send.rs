@@ -22,12 +22,12 @@ use dray_proto::internal::replicate_volume_response::Message as ResponseMessage;
 use dray_proto::internal::{
     ReplicaGroup, ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse,
 };
+use dray_proto::rpc::Streaming;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tonic::Streaming;
 
 use super::snapshot::{SnapshotInput, Snapshotter};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};

@@ -7,10 +7,11 @@ use dray_model::ids::NodeName;
 use dray_proto::internal::NodeImageEvent;
 use dray_proto::internal::node_image_event::Event;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
+use dray_proto::rpc::Streaming;
 use dray_proto::status::{Reason, root_cause};
 use futures::{Stream, stream};
 use tonic::transport::Channel;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use crate::api::images::{ImageAgent, agent_error};
 use crate::cluster::RpcResult;

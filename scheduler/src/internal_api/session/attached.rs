@@ -7,6 +7,7 @@ use dray_model::NodeName;
 use dray_model::assignment::Assignment;
 use dray_proto::convert::{histories_to_wire, report_from_wire};
 use dray_proto::internal as wire;
+use dray_proto::rpc::Streaming;
 use dray_scheduler_core::apply::{drop_foreign, is_redundant};
 use dray_scheduler_core::assignment::{assignment_with, diff_to_send, lacks_images};
 use dray_scheduler_core::liveness::HeartbeatAction;
@@ -15,7 +16,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
-use tonic::{Status, Streaming};
+use tonic::Status;
 use wire::agent_message::Message::{CatalogApplied, Heartbeat, Hello, Progress, Report, Usage};
 use wire::scheduler_message::Message;
 

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use dray_proto::rpc::Streaming;
 use dray_proto::v1 as wire;
 use futures::future::{try_join, try_join_all};
-use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 use wire::workload_service_client::WorkloadServiceClient;
 

@@ -1,5 +1,7 @@
 //! Compiles the `.proto` files without protoc.
 
+mod services;
+
 use std::path::PathBuf;
 
 use heck::ToSnakeCase;
@@ -22,13 +24,12 @@ fn main() -> Result<()> {
 
     let all = protox::compile(public.iter().chain(&internal), ["."])?;
     std::fs::write(out.join("kinds.rs"), kinds_macro(&all))?;
-    let mut config = tonic_prost_build::Config::new();
-    config.enable_type_names();
 
-    tonic_prost_build::configure()
-        .codec_path("crate::codec::Codec")
-        .bytes(".dray")
-        .btree_map(".dray")
+    prost_build::Config::new()
+        .service_generator(Box::new(services::Generator::default()))
+        .enable_type_names()
+        .bytes([".dray"])
+        .btree_map([".dray"])
         .skip_debug([
             ".dray.v1.RegistrySettings",
             ".dray.v1.Secret",
@@ -42,7 +43,7 @@ fn main() -> Result<()> {
             ".dray.internal.v1.SchedulerSetup",
             ".dray.internal.v1.UserCredential",
         ])
-        .compile_fds_with_config(all, config)?;
+        .compile_fds(all)?;
 
     Ok(())
 }

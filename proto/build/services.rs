@@ -1,0 +1,171 @@
+//! Generates each service's client, trait and server, as thin wrappers around `dray_proto::rpc`.
+
+use std::collections::BTreeSet;
+
+use heck::ToSnakeCase;
+use prost_build::{Comments, Method, Service, ServiceGenerator};
+
+#[derive(Default)]
+pub(crate) struct Generator {
+    /// The full names of the messages that implement `Payload` already.
+    payloads: BTreeSet<String>,
+}
+
+impl ServiceGenerator for Generator {
+    fn generate(&mut self, service: Service, code: &mut String) {
+        for method in &service.methods {
+            let request = (&method.input_proto_type, &method.input_type);
+            let response = (&method.output_proto_type, &method.output_type);
+            for (full_name, message) in [request, response] {
+                if self.payloads.insert(full_name.clone()) {
+                    code.push_str(&format!("crate::rpc::payload!({message});\n"));
+                }
+            }
+        }
+
+        code.push_str(&client_module(&service));
+        code.push_str(&server_module(&service));
+    }
+}
+
+fn client_module(service: &Service) -> String {
+    let name = &service.name;
+    let module = name.to_snake_case();
+    let docs = docs(&service.comments);
+    let methods: String = service.methods.iter().map(|m| client_method(service, m)).collect();
+
+    format!(
+        "pub mod {module}_client {{
+            use crate::rpc;
+
+            #[derive(Debug, Clone)]
+            pub enum Calls {{}}
+
+            {docs}
+            pub type {name}Client<T> = rpc::Client<Calls, T>;
+
+            impl<T: rpc::Transport> {name}Client<T> {{
+                {methods}
+            }}
+        }}\n"
+    )
+}
+
+fn client_method(service: &Service, method: &Method) -> String {
+    let Method { name, input_type, output_type, .. } = method;
+    let docs = docs(&method.comments);
+    let path = path(service, method);
+    let response = one_or_stream(output_type, method.server_streaming);
+
+    let (argument, request) = if method.client_streaming {
+        (
+            format!("tonic::IntoStreamingRequest<Message = super::{input_type}>"),
+            "request.into_streaming_request().map(rpc::send_all)",
+        )
+    } else {
+        (
+            format!("tonic::IntoRequest<super::{input_type}>"),
+            "request.into_request().map(rpc::send_one)",
+        )
+    };
+
+    format!(
+        "{docs}
+        pub fn {name}(&mut self, request: impl {argument}) -> rpc::Reply<'_, {response}> {{
+            self.call({path:?}, {request})
+        }}\n"
+    )
+}
+
+fn server_module(service: &Service) -> String {
+    let Service { name, package, proto_name, .. } = service;
+    let module = name.to_snake_case();
+    let docs = docs(&service.comments);
+    let methods: String = service.methods.iter().map(trait_method).collect();
+    let routes: String = service.methods.iter().map(|method| route(service, method)).collect();
+
+    format!(
+        "pub mod {module}_server {{
+            use crate::rpc;
+
+            pub const SERVICE_NAME: &str = \"{package}.{proto_name}\";
+
+            {docs}
+            #[tonic::async_trait]
+            pub trait {name}: Send + Sync + 'static {{
+                {methods}
+            }}
+
+            /// Serves an implementation of [`{name}`].
+            pub type {name}Server<T> = rpc::Server<Calls, T>;
+
+            #[derive(Debug)]
+            pub enum Calls {{}}
+
+            impl<T: {name}> rpc::Routes<T> for Calls {{
+                const NAME: &'static str = SERVICE_NAME;
+
+                fn route(path: &str, service: std::sync::Arc<T>) -> Option<rpc::Handler> {{
+                    Some(match path {{
+                        {routes}
+                        _ => return None,
+                    }})
+                }}
+            }}
+        }}\n"
+    )
+}
+
+fn trait_method(method: &Method) -> String {
+    let Method { name, proto_name, input_type, output_type, .. } = method;
+    let docs = docs(&method.comments);
+    let request = one_or_stream(input_type, method.client_streaming);
+
+    let (stream_type, response) = if method.server_streaming {
+        (
+            format!(
+                "type {proto_name}Stream: futures::Stream<Item = Result<super::{output_type}, \
+                 tonic::Status>> + Send + 'static;"
+            ),
+            format!("Self::{proto_name}Stream"),
+        )
+    } else {
+        (String::new(), format!("super::{output_type}"))
+    };
+
+    format!(
+        "{stream_type}
+        {docs}
+        async fn {name}(&self, request: tonic::Request<{request}>)
+            -> Result<tonic::Response<{response}>, tonic::Status>;\n"
+    )
+}
+
+fn route(service: &Service, method: &Method) -> String {
+    let path = path(service, method);
+    let name = &method.name;
+    let respond = if method.server_streaming { "respond_all" } else { "respond_one" };
+
+    format!(
+        "{path:?} => rpc::handler(service, |it, request| T::{name}(it, request), rpc::{respond}),\n"
+    )
+}
+
+/// Returns the type in which a side of a call receives its messages.
+fn one_or_stream(message: &str, is_stream: bool) -> String {
+    if is_stream {
+        format!("rpc::Streaming<super::{message}>")
+    } else {
+        format!("super::{message}")
+    }
+}
+
+fn path(service: &Service, method: &Method) -> String {
+    format!("/{}.{}/{}", service.package, service.proto_name, method.proto_name)
+}
+
+fn docs(comments: &Comments) -> String {
+    let mut text = String::new();
+    comments.append_with_indent(0, &mut text);
+    text
+}
