@@ -14,8 +14,18 @@ const RING_CAPACITY: usize = 100_000;
 pub struct ChangeRing {
     /// Cluster state changes up to and including this Raft log index are no longer available.
     floor: u64,
-    /// Each change with its log index and the cluster's clock.
-    changes: VecDeque<(u64, u64, Change)>,
+    entries: VecDeque<EntryChanges>,
+    /// The number of changes in `entries`.
+    len: usize,
+}
+
+/// What one Raft log entry has changed.
+#[derive(Debug)]
+struct EntryChanges {
+    index: u64,
+    /// The cluster's clock after the entry.
+    clock_ms: u64,
+    changes: Box<[Change]>,
 }
 
 /// An API watch tried to resume from a Raft log index whose changes are no longer retained.
@@ -32,16 +42,24 @@ pub struct Compacted {
 impl ChangeRing {
     /// Creates an empty ring buffer for the cluster state changes after Raft log index `floor`.
     pub fn new(floor: u64) -> ChangeRing {
-        ChangeRing { floor, changes: VecDeque::new() }
+        ChangeRing { floor, ..ChangeRing::default() }
     }
 
     /// Records the cluster state changes made by the Raft log entry at `index`.
     pub fn push(&mut self, index: u64, clock_ms: u64, changes: impl IntoIterator<Item = Change>) {
-        self.changes.extend(changes.into_iter().map(|change| (index, clock_ms, change)));
-        while self.changes.len() > RING_CAPACITY {
-            if let Some((forgotten, ..)) = self.changes.pop_front() {
-                self.floor = forgotten;
-            }
+        let changes: Box<[Change]> = changes.into_iter().collect();
+        if changes.is_empty() {
+            return;
+        }
+
+        self.len += changes.len();
+        self.entries.push_back(EntryChanges { index, clock_ms, changes });
+
+        while self.len > RING_CAPACITY
+            && let Some(oldest) = self.entries.pop_front()
+        {
+            self.len -= oldest.changes.len();
+            self.floor = oldest.index;
         }
     }
 
@@ -53,19 +71,19 @@ impl ChangeRing {
         if index < self.floor {
             return Err(Compacted { floor: self.floor });
         }
-        Ok(self.changes.range(self.count_until(index)..).map(|(.., change)| change).collect())
+
+        let later = self.entries.range(self.count_until(index)..);
+        Ok(later.flat_map(|entry| &entry.changes).collect())
     }
 
     /// Returns the time of the last retained change up to `index`, or zero if there is none.
     pub fn clock_ms_at(&self, index: u64) -> u64 {
-        self.changes
-            .range(..self.count_until(index))
-            .next_back()
-            .map_or(0, |(_, clock_ms, _)| *clock_ms)
+        let mut earlier = self.entries.range(..self.count_until(index));
+        earlier.next_back().map_or(0, |entry| entry.clock_ms)
     }
 
     fn count_until(&self, index: u64) -> usize {
-        self.changes.partition_point(|(at, ..)| *at <= index)
+        self.entries.partition_point(|entry| entry.index <= index)
     }
 }
 
