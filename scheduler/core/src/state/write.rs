@@ -293,6 +293,8 @@ impl State {
 
     /// Creates or updates a task.
     pub(crate) fn put_task(&mut self, mut task: Task) {
+        self.share_names(&mut task);
+
         let old = self.tables.tasks.get(&task.id).cloned();
         task.paused &= old.as_ref().is_some_and(|old| task.keeps_pause_of(old));
         task.stop_index = match task.desired {
@@ -345,6 +347,17 @@ impl State {
         }
 
         self.changes.push(Change::Task(id));
+    }
+
+    /// Replaces the names that a task has from a command by equal ones from the tables, so that a
+    /// name is in memory once, and not once for each task.
+    fn share_names(&self, task: &mut Task) {
+        if let Some(workload) = self.workload(&task.id.workload) {
+            task.id.workload = workload.name.clone();
+        }
+        if let Some(node) = self.node_of(task) {
+            task.node = Some(node.name.clone());
+        }
     }
 
     /// Edits a task. Does nothing if the task doesn't exist.
