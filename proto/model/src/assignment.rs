@@ -2,10 +2,13 @@
 //! assignment is a pure function of the replicated state. It is sent in full first, then as diffs
 //! chained by generation.
 
+mod sent;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+pub use sent::SentAssignment;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
@@ -342,29 +345,6 @@ impl Assignment {
         self.tasks.values().chain(incoming.map(|migration| &migration.task))
     }
 
-    /// Returns the diff that turns `self` into `next`.
-    pub fn diff(&self, next: &Assignment) -> AssignmentDiff {
-        AssignmentDiff {
-            base: self.generation,
-            generation: next.generation,
-            position: next.position,
-            tasks: diff_map(&self.tasks, &next.tasks),
-            migrations: diff_map(&self.migrations, &next.migrations),
-            routes: diff_map(&self.routes, &next.routes),
-            peers: diff_map(&self.peers, &next.peers),
-            images: diff_map(&self.images, &next.images),
-            checkpoints: diff_map(&self.checkpoints, &next.checkpoints),
-            volumes: diff_map(&self.volumes, &next.volumes),
-            workloads: diff_map(&self.workloads, &next.workloads),
-            node: next.node.clone().filter(|_| self.node != next.node),
-            schedulers: if self.schedulers == next.schedulers {
-                BTreeSet::new()
-            } else {
-                next.schedulers.clone()
-            },
-        }
-    }
-
     /// Applies a diff to this assignment.
     ///
     /// # Errors
@@ -400,15 +380,6 @@ impl AssignmentDiff {
         let AssignmentDiff { base, generation, position, .. } = *self;
         *self == AssignmentDiff { base, generation, position, ..AssignmentDiff::default() }
     }
-}
-
-fn diff_map<K: Ord + Clone, V: PartialEq + Clone>(
-    old: &BTreeMap<K, V>,
-    new: &BTreeMap<K, V>,
-) -> BTreeMap<K, Option<V>> {
-    let removed = old.keys().filter(|key| !new.contains_key(key)).map(|key| (key.clone(), None));
-    let changed = new.iter().filter(|(key, value)| old.get(key) != Some(value));
-    removed.chain(changed.map(|(key, value)| (key.clone(), Some(value.clone())))).collect()
 }
 
 fn apply_map<K: Ord, V>(map: &mut BTreeMap<K, V>, diff: BTreeMap<K, Option<V>>) {
@@ -539,7 +510,7 @@ mod tests {
 
         let mut new = Assignment { generation: 5, ..Default::default() };
         new.routes.insert(Ipv4Addr::new(10, 88, 0, 2), Ipv4Addr::new(10, 77, 0, 2));
-        let diff = old.diff(&new);
+        let diff = SentAssignment::from(old.clone()).diff(&new);
         assert_eq!(diff.routes.len(), 2);
         old.apply(diff.clone()).unwrap();
         assert_eq!(old, new);
@@ -551,7 +522,7 @@ mod tests {
     fn new_peer_makes_diff_non_empty() {
         let ip = Ipv4Addr::new(10, 77, 0, 2);
         let peer = PeerNode { peer_address: (ip, 7100).into(), underlay_ip: ip, overlay_ip: ip };
-        let old = Assignment::default();
+        let old = SentAssignment::default();
         let mut new = Assignment { generation: 5, ..Default::default() };
         assert!(old.diff(&new).is_empty());
         new.peers.insert("node-2".parse().unwrap(), peer);

@@ -19,8 +19,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 pub use checkpoints::CheckpointAssignments;
 use dray_model::assignment::{
-    Assignment, AssignmentDiff, ImageAssignment, MigrationAssignment, PeerNode, TaskAssignment,
-    VolumeAction, VolumeAssignment,
+    Assignment, AssignmentDiff, ImageAssignment, MigrationAssignment, PeerNode, SentAssignment,
+    TaskAssignment, VolumeAction, VolumeAssignment,
 };
 use dray_model::ids::{Epoch, MigrationId, NodeName};
 use dray_model::image::Image;
@@ -77,7 +77,11 @@ pub fn assignment_with(
 /// The diff to send to a node whose last assignment was `sent`, or `None` if nothing changed. A new
 /// set of witness nodes (which agents query while there is no leader) always produces a diff, even
 /// an empty one, because the leader waits for all nodes to acknowledge it.
-pub fn diff_to_send(state: &State, sent: &Assignment, next: &Assignment) -> Option<AssignmentDiff> {
+pub fn diff_to_send(
+    state: &State,
+    sent: &SentAssignment,
+    next: &Assignment,
+) -> Option<AssignmentDiff> {
     let diff = sent.diff(next);
     let must_know = state.witnesses().since() > sent.generation;
     (!diff.is_empty() || must_know).then_some(diff)

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dray_model::NodeName;
-use dray_model::assignment::Assignment;
+use dray_model::assignment::SentAssignment;
 use dray_proto::convert::{histories_to_wire, report_from_wire};
 use dray_proto::internal as wire;
 use dray_proto::rpc::Streaming;
@@ -53,7 +53,7 @@ pub(super) struct ActiveSession {
     queue: ResponseSender,
     /// The assignment (everything that the node must run and know) last sent to the agent. `None`
     /// until the first full assignment is sent.
-    sent: Option<Assignment>,
+    sent: Option<SentAssignment>,
     /// Whether the node agent has yet to fetch a container image that it needs.
     lacks_images: bool,
     pending_reports: PendingReports,
@@ -324,7 +324,7 @@ impl ActiveSession {
             None => Message::Full(next.clone().into()),
             Some(diff) => Message::Diff(diff?.into()),
         };
-        self.sent = Some(next);
+        self.sent = Some(next.into());
 
         Some(message)
     }

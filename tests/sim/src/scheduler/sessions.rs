@@ -309,13 +309,13 @@ impl Scheduler {
 
             let next = assignment_with(state, &name, &self.assignments);
             if !is_concerned {
-                let sent = without_holders(session.sent.clone());
+                let sent = without_holders(session.sent.clone()).into();
                 let next = without_holders(next);
                 let update = diff_to_send(state, &sent, &next);
                 self.missed_update = self.missed_update.take().or_else(|| {
                     update.map(|diff| format!("assignment change was not sent to {name}: {diff:?}"))
                 });
-            } else if let Some(diff) = diff_to_send(state, &session.sent, &next) {
+            } else if let Some(diff) = diff_to_send(state, &session.sent.clone().into(), &next) {
                 session.sent = next;
                 diffs.push((*id, session.node, diff));
             }
