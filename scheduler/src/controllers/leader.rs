@@ -94,6 +94,7 @@ impl Leader {
         }
     }
 
+    #[tracing::instrument(name = "leader", skip(self, raft_status))]
     async fn lead(&self, term: u64, raft_status: &mut watch::Receiver<RaftStatus>) {
         let mut prepulls = Prepulls::new(self.pull.clone());
         let mut applied = self.cluster.handle().subscribe_applied();

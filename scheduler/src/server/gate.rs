@@ -27,6 +27,7 @@ use hyper::body::{Body as HttpBody, Frame};
 use tokio::sync::Semaphore;
 use tokio::time::{timeout, timeout_at};
 use tonic::{Code, Status};
+use tracing::Instrument as _;
 
 use super::connections::Origin;
 use crate::access::audit::{AuditLog, Entry, Quota};
@@ -106,7 +107,10 @@ pub(super) async fn admit(
         Ok(caller) => {
             let caller = Arc::new(caller);
             request.extensions_mut().insert(caller.clone());
-            keep_open_until_sent(next.run(request).await, caller)
+
+            // At the default level, formatting these fields would slow every call down.
+            let span = tracing::debug_span!("request", call, user = %caller.identity().name);
+            keep_open_until_sent(next.run(request).instrument(span).await, caller)
         }
         Err(status) => {
             gate.cluster.handle().instruments().record_call(call, status.code(), started.elapsed());
