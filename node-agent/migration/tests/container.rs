@@ -402,8 +402,27 @@ fn images(container: &Container, prefix: &str) -> BTreeMap<OsString, Vec<u8>> {
     wanted.map(|entry| (entry.file_name(), fs::read(entry.path()).expect("image"))).collect()
 }
 
+/// Returns how much of their private file mappings the processes have written to. That is mostly
+/// relocations, so it grows with this test's binary.
+fn modified_file_bytes(container: &Container) -> usize {
+    let mut bytes = 0;
+    for pid in container.freezer().pids().expect("pids") {
+        let process = procfs::process::Process::new(pid).expect("a process");
+        for mapping in process.smaps().expect("smaps") {
+            if matches!(mapping.pathname, procfs::process::MMapPath::Path(_)) {
+                bytes += mapping.extension.map["Anonymous"];
+            }
+        }
+    }
+
+    usize::try_from(bytes).expect("a size")
+}
+
 #[test]
 fn images_omit_excluded_memory() {
+    /// CRIU dumps a few pages of each process's vDSO.
+    const VDSO_BYTES_MAX: usize = 64 << 10;
+
     for mib in env::var("DRAY_TEST_SIZES").as_deref().unwrap_or("16").split(' ') {
         let container = Container::start(mib.parse().expect("MiB"));
         let everything = all_anonymous_memory(&container);
@@ -415,7 +434,7 @@ fn images_omit_excluded_memory() {
             let time = dump_excluding(&container, carried);
             let bytes: usize = images(&container, "pages-").values().map(Vec::len).sum();
             eprintln!("{mib} MiB, memory excluded {withheld}: {time:?}, {bytes} bytes");
-            assert_eq!(withheld, bytes < 1 << 20);
+            assert_eq!(withheld, bytes < modified_file_bytes(&container) + VDSO_BYTES_MAX);
             mappings.push(images(&container, "mm-"));
             container.freezer().thaw().expect("thaw");
             let round = container.rounds.next();
