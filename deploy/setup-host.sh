@@ -11,8 +11,13 @@ readonly running_packages=(
     ca-certificates debian-archive-keyring xz-utils zstd util-linux
     e2fsprogs nftables tini restic
 )
-# Build: Rust's linker, C dependencies and protobuf. passt connects local clusters to the host; the tests use WireGuard.
-readonly building_packages=(gcc libc6-dev protobuf-compiler git passt wireguard-tools wireguard-go)
+# Build: Rust's linker, C dependencies and protobuf; the compiler of the BPF programs, and what libbpf needs.
+# passt connects local clusters to the host; the tests use WireGuard.
+readonly building_packages=(
+    gcc libc6-dev protobuf-compiler git
+    clang libelf-dev zlib1g-dev make pkgconf
+    passt wireguard-tools wireguard-go
+)
 readonly pipe_max_size=4194304
 readonly minimum_rust=1.95
 

@@ -15,10 +15,10 @@ case ${1-} in kernel | cluster | reboot)
 esac
 
 # The kernel tier's test binaries, as PACKAGE/TARGET: the runtime's tests that depend most on the kernel, and all network,
-# volume, checkpoint and Linux wrapper tests except the cost measurements.
-readonly kernel_tests='dray-runtime/(limits|lifecycle|migrate)|dray-network/network|dray-e2e/e2e|'\
+# BPF, volume, checkpoint and Linux wrapper tests except the cost measurements.
+readonly kernel_tests='dray-runtime/(limits|lifecycle|migrate)|dray-network/network|dray-services/services|dray-e2e/e2e|'\
 'dray-volume/(dray_)?volume|dray-migration/([^f].*|files)|'\
-'dray-(criu|files|fixups|inspect|linux|memory|prerestore|process)/dray_.*'
+'dray-(bpf|criu|files|fixups|inspect|linux|memory|prerestore|process)/dray_.*'
 # The packages whose programs those tests start.
 readonly kernel_programs='dray-(e2e|load|migration|network|runtime|volume)/.*'
 

@@ -58,7 +58,7 @@ pub use netlink::{LinkError, Netlink, add_loopback_address};
 pub use netns::{NetNs, NetNsError};
 pub use node::{MTU_MIN, NodeNetwork, NodeNetworkError, NodeSpec, overlay_mtu};
 pub use packet_buffer::{IncomingBuffer, OutgoingBuffer, PacketBufferError, ReleaseStats};
-pub use service::{Service, ServiceError, ServiceTable};
+pub use service::Service;
 pub use veth::allow_ping;
 pub use veth::{HostEnd, VethError, VethSpec};
 pub use wire::VirtualSwitch;

@@ -20,8 +20,9 @@ use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog;
 use dray_model::ids::{InstanceId, TaskId};
 use dray_model::peer::Peer;
-use dray_network::{FirewallRules, ServiceTable};
+use dray_network::FirewallRules;
 use dray_runtime::CgroupVersion;
+use dray_services::ServiceTable;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -291,11 +292,11 @@ async fn compute_rules(
 fn open_services(machine: &Machine, catalog: &Catalog) -> Option<ServiceTable> {
     let open = || {
         let cgroup = unified(machine).context("no cgroup2 mount found")?;
-        let mut services = ServiceTable::new()?;
+        let spec = machine.network()?.spec();
+        let mut services = ServiceTable::new(spec.services, spec.resolver)?;
         // Fill the table before attaching, so that no connection finds it empty.
         services.replace(&rules::services(&catalog.current()))?;
-        let spec = machine.network()?.spec();
-        services.attach(&cgroup, spec.services, spec.resolver)?;
+        services.attach(&cgroup)?;
         anyhow::Ok(services)
     };
 

@@ -10,7 +10,6 @@ mod lab;
 mod migration;
 mod misses;
 mod performance;
-mod services;
 mod sys;
 
 use std::fs;

@@ -14,9 +14,11 @@ use std::io;
 use std::ops::Range;
 
 pub use aio::AioRequests;
-use dray_linux::bpf::IteratorScope;
+pub use dray_bpf::kernel::ThreadRecord;
+use dray_bpf::kernel::ThreadScope;
+use memory::Address;
+pub(crate) use memory::programs;
 pub use memory::read_kernel;
-use memory::{Address, Programs};
 use procfs::process::Process;
 use rustix::fs::makedev;
 pub use semaphores::{SemaphoreAdjustment, UndoList};
@@ -30,8 +32,19 @@ pub struct KernelThread {
 }
 
 /// Loads the BPF programs. That is slow the first time, so call this before a container is frozen.
+///
+/// # Errors
+/// Fails if the kernel is too old, has no BTF, or rejects a program.
 pub fn ensure_readable() -> io::Result<()> {
-    Programs::get().map(drop)
+    programs().map(drop)
+}
+
+/// Returns the CPU mode and the signals of all threads of a process, with a few system calls.
+///
+/// # Errors
+/// Fails if the BPF programs can't be loaded or run.
+pub fn thread_records(pid: i32) -> io::Result<Vec<ThreadRecord>> {
+    programs()?.threads(ThreadScope::Process(pid))
 }
 
 /// Converts a device number from the kernel's own encoding, which `fdinfo` also shows, to that of
@@ -45,7 +58,7 @@ pub fn stat_device(device: u64) -> u64 {
 impl KernelThread {
     /// Finds a thread by its host ID. Returns `None` if it has exited.
     pub fn find(tid: i32) -> io::Result<Option<Self>> {
-        Ok(Self::list(IteratorScope::One(tid))?.pop())
+        Ok(Self::list(ThreadScope::Thread(tid))?.pop())
     }
 
     /// Finds a thread that must exist, by its host ID.
@@ -55,7 +68,7 @@ impl KernelThread {
 
     /// Lists the threads of a process, starting with the main thread.
     pub fn all_of(pid: i32) -> io::Result<Vec<Self>> {
-        Self::list(IteratorScope::AllOf(pid))
+        Self::list(ThreadScope::Process(pid))
     }
 
     /// Copies the whole `task_struct`.
@@ -205,8 +218,10 @@ impl KernelThread {
         Ok(start..start.saturating_add(size))
     }
 
-    fn list(scope: IteratorScope) -> io::Result<Vec<Self>> {
-        let tasks = Programs::get()?.tasks(scope)?;
-        Ok(tasks.into_iter().map(|[task, registers]| Self { task, registers }).collect())
+    fn list(scope: ThreadScope) -> io::Result<Vec<Self>> {
+        let threads = programs()?.threads(scope)?.into_iter();
+        Ok(threads
+            .map(|thread| Self { task: Address(thread.task), registers: Address(thread.registers) })
+            .collect())
     }
 }

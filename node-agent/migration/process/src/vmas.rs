@@ -13,15 +13,13 @@ use std::fs;
 use std::io;
 use std::sync::OnceLock;
 
-pub mod btf;
 mod flags;
-mod walk;
 
+pub use dray_bpf::kernel::Vma;
 pub use flags::VM_FLAG_NAMES;
-pub use walk::Vma;
-use walk::VmaWalker;
 
 use crate::bounded;
+use crate::kernel::programs;
 
 /// The only mapping in `maps` that is missing from the process's VMA list, because it belongs to
 /// the kernel.
@@ -30,48 +28,67 @@ const VSYSCALL: &str = "[vsyscall]";
 /// Loads and self-tests the BPF iterator that lists memory mappings. This is slow the first time,
 /// so call it before a container is frozen.
 pub fn prepare() {
-    walker();
+    if let Err(error) = ensure_flags_understood() {
+        tracing::debug!("CRIU will read the kernel's smaps: {error}");
+    }
 }
 
 /// Synthesizes the parts of a process's `smaps` that CRIU needs.
+///
+/// # Errors
+/// Fails if the mappings can't be listed, change meanwhile, or have an unknown flag.
 pub fn smaps(pid: i32) -> io::Result<String> {
-    let walker = walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?;
-    compose(pid, walker)
+    ensure_flags_understood()?;
+    compose(pid)
 }
 
 /// Lists a process's mappings without file names, which account for most of the cost of reading
 /// `maps`.
+///
+/// # Errors
+/// Fails if the BPF iterator can't run, or this kernel's flags aren't understood.
 pub fn list(pid: i32) -> io::Result<Vec<Vma>> {
-    walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?.walk(pid)
+    ensure_flags_understood()?;
+    programs()?.vmas(pid)
 }
 
 /// Lists the mappings that have a file, even on a kernel whose flags aren't understood.
+///
+/// # Errors
+/// Fails if the BPF iterator can't run.
 pub fn list_files(pid: i32) -> io::Result<Vec<Vma>> {
-    let mut mappings = untested_walker().ok_or(io::ErrorKind::Unsupported)?.walk(pid)?;
+    let mut mappings = programs()?.vmas(pid)?;
     mappings.retain(|mapping| mapping.file != 0);
     Ok(mappings)
 }
 
-fn walker() -> Option<&'static VmaWalker> {
+fn ensure_flags_understood() -> io::Result<()> {
     static HAS_PASSED: OnceLock<bool> = OnceLock::new();
-    untested_walker()
-        .filter(|walker| *HAS_PASSED.get_or_init(|| self_test(walker).unwrap_or(false)))
+
+    programs()?;
+    let has_passed = HAS_PASSED.get_or_init(|| {
+        let has_passed = self_test().unwrap_or(false);
+        if !has_passed {
+            tracing::warn!(
+                "unknown flags of memory mappings on this kernel: migrations use CRIU, and \
+                 freezes grow with a task's memory"
+            );
+        }
+        has_passed
+    });
+
+    if *has_passed { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) }
 }
 
-fn untested_walker() -> Option<&'static VmaWalker> {
-    static WALKER: OnceLock<Option<VmaWalker>> = OnceLock::new();
-    WALKER.get_or_init(VmaWalker::load).as_ref()
-}
-
-fn compose(pid: i32, walker: &VmaWalker) -> io::Result<String> {
+fn compose(pid: i32) -> io::Result<String> {
     let maps = bounded::read_to_string(format!("/proc/{pid}/maps"))?;
-    let mut mappings = walker.walk(pid)?.into_iter();
+    let mut mappings = programs()?.vmas(pid)?.into_iter();
     let mut text = String::with_capacity(maps.len() * 2);
     for line in maps.lines() {
         let names = if line.ends_with(VSYSCALL) {
             "ex ".to_owned()
         } else {
-            let mapping = mappings.next().filter(|mapping| line.starts_with(&mapping.addresses()));
+            let mapping = mappings.next().filter(|mapping| line.starts_with(&addresses(mapping)));
             mapping.and_then(|mapping| flags::names(mapping.flags)).ok_or_else(mismatch_error)?
         };
         text.extend([line, "\nVmFlags: ", &names, "\n"]);
@@ -80,15 +97,20 @@ fn compose(pid: i32, walker: &VmaWalker) -> io::Result<String> {
     if mappings.next().is_some() { Err(mismatch_error()) } else { Ok(text) }
 }
 
+/// Formats a mapping's address range as it appears at the start of a `maps` line.
+fn addresses(mapping: &Vma) -> String {
+    format!("{:08x}-{:08x} ", mapping.start, mapping.end)
+}
+
 /// Returns whether the synthesized `smaps` of this process matches the kernel's. Retries, because
 /// other threads may change the mappings concurrently.
-fn self_test(walker: &VmaWalker) -> io::Result<bool> {
+fn self_test() -> io::Result<bool> {
     let me = std::process::id().cast_signed();
     for _ in 0..5 {
         let real = fs::read_to_string("/proc/self/smaps")?;
         let is_wanted = |line: &&str| line.starts_with("VmFlags:") || line.contains('-');
         let wanted: Vec<&str> = real.lines().filter(is_wanted).map(str::trim_end).collect();
-        if let Ok(ours) = compose(me, walker)
+        if let Ok(ours) = compose(me)
             && ours.lines().map(str::trim_end).eq(wanted)
         {
             return Ok(true);
@@ -110,8 +132,7 @@ mod tests {
     #[test]
     fn iterator_passes_self_test() {
         if fs::exists("/sys/kernel/btf/vmlinux").unwrap() && nix::unistd::geteuid().is_root() {
-            VmaWalker::load().unwrap();
-            assert!(walker().is_some());
+            ensure_flags_understood().unwrap();
         }
     }
 

@@ -7,15 +7,15 @@
 //! - A **listener** updates its credentials when `listen` is called again, so its process repeats
 //!   the call as the original user.
 //! - No system call updates a **connection**, so a BPF program on the container's cgroup overrides
-//!   `SO_PEERCRED` for these sockets. The program rejects `SO_PEERGROUPS` and `SO_PEERPIDFD` on
-//!   them, because the results would be wrong.
+//!   `SO_PEERCRED` for these sockets. The program rejects `SO_PEERGROUPS` on them, because the
+//!   result would be wrong.
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::PathBuf;
 
-use dray_linux::bpf::{self, insn};
+use dray_bpf::peers::PeerOverrides;
 use dray_process::inject::{InjectionSession, inject_syscalls};
 use dray_process::sys::socket;
 
@@ -97,8 +97,11 @@ pub(super) fn restore_peer_credentials(
         let socket = container.fetch(fact.subject)?;
         let peer = fact.numbers()?;
         if credentials(socket.as_fd(), container)? != Some(peer) {
-            let map = overrides.take().map_or_else(|| install(cgroups), Ok)?;
-            bpf::store(overrides.insert(map).as_fd(), socket.as_fd(), &peer)?;
+            let overrides = match &mut overrides {
+                Some(installed) => installed,
+                None => overrides.insert(install(cgroups)?),
+            };
+            overrides.set(socket.as_fd(), peer)?;
         }
     }
     Ok(())
@@ -123,8 +126,8 @@ fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Opti
 }
 
 /// Attaches the BPF program that overrides `SO_PEERCRED` to the container's cgroup, for the
-/// cgroup's lifetime. Returns the BPF map that holds each socket's replacement credentials.
-fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
+/// cgroup's lifetime.
+fn install(cgroups: &[PathBuf]) -> io::Result<PeerOverrides> {
     let unified = cgroups.iter().find(|dir| dir.join("cgroup.events").exists());
     let lacking = || {
         io::Error::other(
@@ -133,59 +136,5 @@ fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
         )
     };
     let cgroup = File::open(unified.ok_or_else(lacking)?)?;
-    let overrides = bpf::socket_storage()?;
-    bpf::attach_getsockopt_hook(cgroup.as_fd(), &program(overrides.as_raw_fd()))?;
-    Ok(overrides)
-}
-
-/// Builds the BPF getsockopt(2) hook that overrides `SO_PEERCRED`. It runs after the kernel's own
-/// handler (Documentation/bpf/prog_cgroup_sockopt.rst). Its context has three pointers (`sk`,
-/// `optval`, `optval_end`) and three integers (`level`, `optname`, `optlen`).
-fn program(overrides: i32) -> Vec<u64> {
-    use bpf::code::{
-        ADD, CALL, EXIT, IF_ABOVE, IF_EQUAL, IF_UNEQUAL, LOAD, LOAD_INT, MAP, MOVE, SET, STORE_INT,
-    };
-    const SOCKET_STORAGE_GET: i32 = 107;
-    const SO_PEERGROUPS: i32 = 59;
-    const SO_PEERPIDFD: i32 = 77;
-
-    // Setting `optlen` to zero keeps the kernel's result.
-    let pass = [
-        insn(SET, 0, 0, 0, 0),
-        insn(STORE_INT, 6, 0, 32, 0),
-        insn(SET, 0, 0, 0, 1),
-        insn(EXIT, 0, 0, 0, 0),
-    ];
-
-    let refuse = [insn(SET, 0, 0, 0, 0), insn(EXIT, 0, 0, 0, 0)];
-    let copy = |at| [insn(LOAD_INT, 1, 0, at, 0), insn(STORE_INT, 2, 1, at, 0)];
-    [
-        // Pass unless the option queries the peer.
-        &[insn(MOVE, 6, 1, 0, 0), insn(LOAD_INT, 2, 6, 24, 0), insn(LOAD_INT, 7, 6, 28, 0)][..],
-        &[insn(IF_UNEQUAL, 2, 0, 3, libc::SOL_SOCKET), insn(IF_EQUAL, 7, 0, 6, libc::SO_PEERCRED)],
-        &[insn(IF_EQUAL, 7, 0, 5, SO_PEERGROUPS), insn(IF_EQUAL, 7, 0, 4, SO_PEERPIDFD)],
-        &pass,
-        // Pass unless the socket has an override.
-        &[
-            insn(MAP, 1, 1, 0, overrides),
-            0,
-            insn(LOAD, 2, 6, 0, 0),
-            insn(SET, 3, 0, 0, 0),
-            insn(SET, 4, 0, 0, 0),
-        ],
-        &[insn(CALL, 0, 0, 0, SOCKET_STORAGE_GET), insn(IF_UNEQUAL, 0, 0, 4, 0)],
-        &pass,
-        // Refuse unless the option is `SO_PEERCRED` and the buffer fits the whole result.
-        &[
-            insn(LOAD, 2, 6, 8, 0),
-            insn(LOAD, 3, 6, 16, 0),
-            insn(MOVE, 4, 2, 0, 0),
-            insn(ADD, 4, 0, 0, 12),
-        ],
-        &[insn(IF_UNEQUAL, 7, 0, 9, libc::SO_PEERCRED), insn(IF_ABOVE, 4, 3, 8, 0)],
-        &[copy(0), copy(4), copy(8)].concat(),
-        &[insn(SET, 0, 0, 0, 1), insn(EXIT, 0, 0, 0, 0)],
-        &refuse,
-    ]
-    .concat()
+    PeerOverrides::attach(cgroup.as_fd())
 }

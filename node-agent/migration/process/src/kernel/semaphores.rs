@@ -37,7 +37,7 @@ impl UndoList {
     /// Lists the adjustments. `sizes` has the number of semaphores in each set, by its ID.
     pub fn adjustments(self, sizes: &BTreeMap<u32, u16>) -> io::Result<Vec<SemaphoreAdjustment>> {
         let head = self.0.member("sem_undo_list", "list_proc")?;
-        let to_entry = i64::from(-offset("sem_undo", "list_proc")?).cast_unsigned();
+        let to_entry = offset("sem_undo", "list_proc")?.wrapping_neg();
 
         let mut found = Vec::new();
         let mut visited = 0;

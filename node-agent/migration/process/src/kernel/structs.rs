@@ -1,11 +1,11 @@
 //! Copies whole structs out of the kernel, with one system call each.
 
-use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::sync::OnceLock;
 
+use dray_bpf::btf::{Depth, Layout, Layouts, Member, read_layouts};
+
 use super::memory::{cached, read_kernel};
-use crate::vmas::btf::layout::{self, Layout, Member};
 
 /// The structs that can be read. The whole BTF would take megabytes of memory.
 const STRUCTS: &str = "\
@@ -101,18 +101,17 @@ impl KernelStruct {
 }
 
 fn layout(name: &str) -> io::Result<&'static Layout> {
-    static LAYOUTS: OnceLock<HashMap<&str, Layout>> = OnceLock::new();
+    static LAYOUTS: OnceLock<Layouts> = OnceLock::new();
 
-    let layouts = cached(&LAYOUTS, read_layouts).map_err(|cause| {
+    let layouts = cached(&LAYOUTS, load_layouts).map_err(|cause| {
         io::Error::new(ErrorKind::Unsupported, format!("failed to read the kernel's BTF: {cause}"))
     })?;
     layouts.get(name).ok_or_else(|| lacks(name, "*"))
 }
 
-fn read_layouts() -> io::Result<HashMap<&'static str, Layout>> {
+fn load_layouts() -> io::Result<Layouts> {
     let names: Vec<_> = STRUCTS.split_ascii_whitespace().collect();
-    let btf = std::fs::read("/sys/kernel/btf/vmlinux")?;
-    Ok(layout::parse(&btf, &names).ok_or(ErrorKind::InvalidData)?)
+    read_layouts(&names, Depth::Nested)
 }
 
 fn member(layout: &Layout, path: &str) -> io::Result<Member> {

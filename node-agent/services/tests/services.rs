@@ -1,12 +1,15 @@
 //! Tests for service IPs on the real kernel, with a dedicated cgroup and real sockets.
 
+#![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
+
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::thread;
 
-use dray_network::{Service, ServiceTable};
+use dray_network::Service;
+use dray_services::ServiceTable;
 use ipnet::Ipv4Net;
 
 const SHOP: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 5);
@@ -65,9 +68,9 @@ fn connections_are_balanced_across_tasks() {
     let port = listeners[0].local_addr().unwrap().port();
     let listeners =
         [listeners[0].try_clone().unwrap(), TcpListener::bind((TASKS[1], port)).unwrap()];
-    let mut services = ServiceTable::new().unwrap();
+    let mut services = ServiceTable::new(range(), RESOLVER).unwrap();
     services.replace(&[(SHOP, service(&TASKS[..2], false))].into()).unwrap();
-    services.attach(&group.0, range(), RESOLVER).unwrap();
+    services.attach(&group.0).unwrap();
 
     let connect = |to: SocketAddr| {
         group.run(move || TcpStream::connect(to).map(|stream| stream.peer_addr().unwrap()))
@@ -82,9 +85,9 @@ fn connections_are_balanced_across_tasks() {
     // Connect with an IPv4-mapped address, as Java does.
     assert_eq!(reached(8, (SHOP.to_ipv6_mapped(), port).into()).iter().sum::<usize>(), 8);
     // One task is removed, and a new agent replaces the programs.
-    let mut services = ServiceTable::new().unwrap();
+    let mut services = ServiceTable::new(range(), RESOLVER).unwrap();
     services.replace(&[(SHOP, service(&TASKS[1..2], true))].into()).unwrap();
-    services.attach(&group.0, range(), RESOLVER).unwrap();
+    services.attach(&group.0).unwrap();
     assert_eq!(reached(8, (SHOP, port).into()), [0, 8, 0]);
 
     drop(listeners);
@@ -95,9 +98,9 @@ fn session_affinity_keeps_same_task() {
     let group = TestCgroup::new("sticky");
     let port = TcpListener::bind((TASKS[0], 0)).unwrap().local_addr().unwrap().port();
     let _listeners = TASKS.map(|task| TcpListener::bind((task, port)).unwrap());
-    let mut services = ServiceTable::new().unwrap();
+    let mut services = ServiceTable::new(range(), RESOLVER).unwrap();
     services.replace(&[(SHOP, service(&TASKS, true))].into()).unwrap();
-    services.attach(&group.0, range(), RESOLVER).unwrap();
+    services.attach(&group.0).unwrap();
 
     let peer = || group.run(move || TcpStream::connect((SHOP, port)).unwrap().peer_addr().unwrap());
     let first = peer();
@@ -109,9 +112,9 @@ fn udp_replies_come_from_service_ip() {
     let group = TestCgroup::new("udp");
     let server = UdpSocket::bind((TASKS[0], 0)).unwrap();
     let port = server.local_addr().unwrap().port();
-    let mut services = ServiceTable::new().unwrap();
+    let mut services = ServiceTable::new(range(), RESOLVER).unwrap();
     services.replace(&[(SHOP, service(&TASKS[..1], false))].into()).unwrap();
-    services.attach(&group.0, range(), RESOLVER).unwrap();
+    services.attach(&group.0).unwrap();
 
     for own in ["0.0.0.0:0", "[::]:0"] {
         let mapped = own.starts_with('[');
@@ -137,8 +140,8 @@ fn docker_dns_address_redirects_to_resolver() {
     let _tcp = TcpListener::bind((RESOLVER, 53)).unwrap();
     udp.set_read_timeout(Some(std::time::Duration::from_secs(20))).unwrap();
 
-    let services = ServiceTable::new().unwrap();
-    services.attach(&group.0, range(), RESOLVER).unwrap();
+    let services = ServiceTable::new(range(), RESOLVER).unwrap();
+    services.attach(&group.0).unwrap();
     let docker = SocketAddr::from(([127, 0, 0, 11], 53));
     group.run(|| {
         assert_eq!(TcpStream::connect(docker).unwrap().peer_addr().unwrap().ip(), RESOLVER);
@@ -162,7 +165,7 @@ fn docker_dns_address_redirects_to_resolver() {
 
 #[test]
 fn handles_many_services() {
-    let mut services = ServiceTable::new().unwrap();
+    let mut services = ServiceTable::new(range(), RESOLVER).unwrap();
     let address =
         |number: u16| Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 89, 0, 0)) + u32::from(number));
     let mut wanted: std::collections::BTreeMap<_, _> =
@@ -182,8 +185,8 @@ fn handles_many_services() {
 #[test]
 fn non_service_addresses_are_unchanged() {
     let group = TestCgroup::new("none");
-    let services = ServiceTable::new().unwrap();
-    services.attach(&group.0, range(), RESOLVER).unwrap();
+    let services = ServiceTable::new(range(), RESOLVER).unwrap();
+    services.attach(&group.0).unwrap();
 
     let mut near = None;
     let listener = TcpListener::bind((TASKS[0], 0)).unwrap();
@@ -204,9 +207,9 @@ fn consecutive_udp_sockets_choose_different_tasks() {
     let server = UdpSocket::bind((TASKS[0], 0)).unwrap();
     server.set_read_timeout(Some(std::time::Duration::from_millis(200))).unwrap();
     let port = server.local_addr().unwrap().port();
-    let mut services = ServiceTable::new().unwrap();
+    let mut services = ServiceTable::new(range(), RESOLVER).unwrap();
     services.replace(&[(SHOP, service(&TASKS[..2], false))].into()).unwrap();
-    services.attach(&group.0, range(), RESOLVER).unwrap();
+    services.attach(&group.0).unwrap();
 
     group.run(|| {
         for _ in 0..40 {
