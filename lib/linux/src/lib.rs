@@ -1,8 +1,7 @@
-//! Wrappers for Linux facilities that several crates share: BPF, the boot clock, errors,
+//! Wrappers for Linux facilities that several crates share: the boot clock, errors,
 //! forking, `mountinfo` and pidfds.
 
 pub mod background;
-pub mod bpf;
 pub mod cgroup;
 pub mod checksum;
 pub mod clock;
