@@ -21,7 +21,17 @@ use std::os::fd::OwnedFd;
 
 use dray_criu::HookRefusal;
 use dray_linux::background::drop_in_background;
-use dray_process::netlink::{self, HEADER_BYTES, attribute, message};
+use dray_process::netlink;
+use netlink_packet_core::{NLM_F_CREATE, NetlinkPayload};
+use netlink_packet_netfilter::nftables::{
+    ChainAttribute, ChainMessage, Cmp, DataAttribute, Expressions, Hook, HookNumber, Immediate,
+    InetHookNumber, Meta, MetaKey, NfTablesMessage, Operator, Register, RuleAttribute, RuleMessage,
+    TableAttribute, TableFlags, TableMessage, Verdict, VerdictAttribute,
+};
+use netlink_packet_netfilter::none::ControlMessage;
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterProtoFamily, NetfilterSubsystem,
+};
 use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::{RecvFlags, bind, recv};
@@ -32,22 +42,12 @@ const RESTORE_TABLE: &str = "dray-restore";
 const CRIU_MARK: u32 = 0xc114;
 /// Interface index of `lo`, which is the same in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
-
-// These constants, and the attribute numbers below, come from linux/netfilter/nf_tables.h and
-// nfnetlink.h.
-const SUBSYSTEM: u8 = 10;
-const BATCH_BEGIN: u16 = 16;
-const BATCH_END: u16 = 17;
-const NEW_TABLE: u8 = 0;
-const DELETE_TABLE: u8 = 2;
-const NEW_CHAIN: u8 = 3;
-const NEW_RULE: u8 = 6;
-const REQUEST: u16 = 1;
-const CREATE: u16 = 0x400;
-const NESTED: u16 = 0x8000;
-const FAMILY_INET: u8 = 1;
-/// `NFT_TABLE_F_OWNER`: the kernel deletes the table when the socket that created it is closed.
-const TABLE_OWNED: i32 = 2;
+/// `IPPROTO_TCP`, in the one byte that `meta l4proto` has.
+const TCP: u8 = 6;
+/// Name of the table's only chain.
+const CHAIN: &str = "input";
+/// Fits an error, which quotes the request that has failed.
+const REPLY_BYTES_MAX: usize = 4096;
 
 /// Blocks loopback TCP traffic in a network namespace whose sockets are about to be restored. The
 /// block outlives the caller, because the restore continues even if the caller dies.
@@ -55,7 +55,7 @@ const TABLE_OWNED: i32 = 2;
 /// # Errors
 /// Fails if the namespace cannot be entered or the kernel lacks nftables.
 pub fn block(namespace: OwnedFd) -> io::Result<()> {
-    NftSocket::of(namespace)?.apply(&create(RESTORE_TABLE, 0))
+    NftSocket::of(namespace)?.apply(&create(RESTORE_TABLE, TableFlags::empty()))
 }
 
 /// Removes the nftables table with which [`block`] drops loopback TCP traffic. Idempotent.
@@ -83,7 +83,8 @@ impl LoopbackBlock {
     pub fn new(pid: i32) -> Result<Self, HookRefusal> {
         let table = "dray-dump";
         let closed = netlink::namespace_of(pid).and_then(NftSocket::of).and_then(|filter| {
-            filter.apply(&create(table, TABLE_OWNED))?;
+            // The kernel deletes an owned table when the socket that created it is closed.
+            filter.apply(&create(table, TableFlags::Owner))?;
             Ok(Self { filter, table: Some(table) })
         });
         closed.map_err(|cause| {
@@ -94,8 +95,12 @@ impl LoopbackBlock {
     /// Unblocks loopback TCP traffic but keeps the netlink socket open, because closing it would
     /// delay other nftables updates.
     pub fn unblock(&mut self) {
-        // If the deletion fails, the kernel removes the table when the socket is closed.
-        let _deleted = self.table.take().map(|table| self.filter.apply(&delete(table)));
+        if let Some(table) = self.table.take()
+            && let Err(error) = self.filter.apply(&delete(table))
+        {
+            // The kernel removes the table when the socket is closed.
+            tracing::warn!("failed to unblock a task's loopback traffic at once: {error}");
+        }
     }
 }
 
@@ -123,19 +128,21 @@ impl NftSocket {
     /// Applies a batch of nftables changes atomically.
     fn apply(&self, changes: &[u8]) -> io::Result<()> {
         let socket = self.0.as_ref().ok_or(Errno::BADF)?;
-        let [begin, end] =
-            [BATCH_BEGIN, BATCH_END].map(|kind| message(kind, REQUEST, &[0, 0, 0, SUBSYSTEM]));
+        let begin = batch_marker(ControlMessage::BatchBegin);
+        let end = batch_marker(ControlMessage::BatchEnd);
         rustix::io::write(socket, &[&begin, changes, &end].concat())?;
 
         // The kernel processes the batch during the write and replies only on error.
-        let mut reply = [0; HEADER_BYTES + 4];
-        match recv(socket, &mut reply[..], RecvFlags::DONTWAIT) {
-            Err(Errno::AGAIN) => Ok(()),
-            Err(errno) => Err(errno.into()),
-            Ok(_) => {
-                let [.., a, b, c, d] = reply;
-                Err(io::Error::from_raw_os_error(-i32::from_ne_bytes([a, b, c, d])))
-            }
+        let mut reply = [0; REPLY_BYTES_MAX];
+        let length = match recv(socket, &mut reply[..], RecvFlags::DONTWAIT) {
+            Ok((length, _)) => length,
+            Err(Errno::AGAIN) => return Ok(()),
+            Err(errno) => return Err(errno.into()),
+        };
+
+        match netlink::decode_next::<NetfilterMessage>(&mut &reply[..length])? {
+            NetlinkPayload::Error(error) => Err(error.to_io()),
+            other => Err(io::Error::other(format!("unexpected reply from nftables: {other:?}"))),
         }
     }
 }
@@ -148,56 +155,80 @@ impl Drop for NftSocket {
     }
 }
 
-fn create(table: &str, flags: i32) -> Vec<u8> {
-    let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_IN), number(2, 0)]);
-    let verdict = nested(2, &[nested(2, &[number(1, libc::NF_DROP)])]);
-    let rule = [
-        compare(libc::NFT_META_IIF, libc::NFT_CMP_EQ, &LOOPBACK_INDEX.to_ne_bytes()),
-        compare(libc::NFT_META_L4PROTO, libc::NFT_CMP_EQ, &libc::IPPROTO_TCP.to_le_bytes()[..1]),
-        compare(libc::NFT_META_MARK, libc::NFT_CMP_NEQ, &CRIU_MARK.to_ne_bytes()),
-        expression("immediate", &[number(1, libc::NFT_REG_VERDICT), verdict]),
-    ];
+fn create(table: &str, flags: TableFlags) -> Vec<u8> {
+    let hook = vec![Hook::Number(HookNumber::Inet(InetHookNumber::LocalIn)), Hook::Priority(0)];
+    let chain = ChainMessage {
+        attributes: vec![
+            ChainAttribute::Table(table.into()),
+            ChainAttribute::Name(CHAIN.into()),
+            ChainAttribute::Hook(hook),
+        ],
+    };
+    let rule = RuleMessage {
+        attributes: vec![
+            RuleAttribute::Table(table.into()),
+            RuleAttribute::Chain(CHAIN.into()),
+            RuleAttribute::Expressions(drop_rule().into_iter().map(Into::into).collect()),
+        ],
+    };
+    let table = TableMessage {
+        attributes: vec![TableAttribute::Name(table.into()), TableAttribute::Flags(flags)],
+    };
 
     [
-        change(NEW_TABLE, CREATE, &[text(1, table), number(2, flags)]),
-        change(NEW_CHAIN, CREATE, &[text(1, table), text(3, "input"), hook]),
-        change(NEW_RULE, CREATE, &[text(1, table), text(2, "input"), nested(4, &rule)]),
+        change(NfTablesMessage::NewTable(table), NLM_F_CREATE),
+        change(NfTablesMessage::NewChain(chain), NLM_F_CREATE),
+        change(NfTablesMessage::NewRule(rule), NLM_F_CREATE),
     ]
     .concat()
 }
 
 fn delete(table: &str) -> Vec<u8> {
-    change(DELETE_TABLE, 0, &[text(1, table)])
+    let table = TableMessage { attributes: vec![TableAttribute::Name(table.into())] };
+    change(NfTablesMessage::DeleteTable(table), 0)
 }
 
-fn change(kind: u8, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    let body = [vec![FAMILY_INET, 0, 0, 0], attributes.concat()].concat();
-    message(u16::from_be_bytes([SUBSYSTEM, kind]), REQUEST | flags, &body)
+/// `iif lo meta l4proto tcp meta mark != CRIU_MARK drop`
+fn drop_rule() -> Vec<Expressions> {
+    let drop = VerdictAttribute::Code(Verdict::Other(libc::NF_DROP.cast_unsigned()));
+
+    vec![
+        load(MetaKey::Iif),
+        compare(Operator::Equal, &LOOPBACK_INDEX.to_ne_bytes()),
+        load(MetaKey::L4Proto),
+        compare(Operator::Equal, &[TCP]),
+        load(MetaKey::Mark),
+        compare(Operator::NotEqual, &CRIU_MARK.to_ne_bytes()),
+        Expressions::Immediate(vec![
+            Immediate::DestinationRegister(Register::Verdict),
+            Immediate::Data(DataAttribute::Verdict(vec![drop])),
+        ]),
+    ]
 }
 
-/// Builds two nftables expressions: one loads a packet meta key into a register, the other compares
-/// it with `value`.
-fn compare(property: i32, operator: i32, value: &[u8]) -> Vec<u8> {
-    let register = || number(1, libc::NFT_REG_1);
-    let load = expression("meta", &[register(), number(2, property)]);
-    [load, expression("cmp", &[register(), number(2, operator), nested(3, &[attribute(1, value)])])]
-        .concat()
+/// Loads a property of the packet for [`compare`].
+fn load(key: MetaKey) -> Expressions {
+    Expressions::Meta(vec![Meta::DestinationRegister(Register::Reg1), Meta::Key(key)])
 }
 
-fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
-    nested(1, &[text(1, name), nested(2, attributes)])
+/// Ends the rule unless the loaded property compares to `value` as `operator` says.
+fn compare(operator: Operator, value: &[u8]) -> Expressions {
+    Expressions::Cmp(vec![
+        Cmp::SourceRegister(Register::Reg1),
+        Cmp::Op(operator),
+        Cmp::Data(DataAttribute::Value(value.into())),
+    ])
 }
 
-fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    attribute(kind | NESTED, &attributes.concat())
+fn change(message: NfTablesMessage, flags: u16) -> Vec<u8> {
+    let header = NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0);
+    netlink::encode(NetfilterMessage::new(header, message), flags)
 }
 
-fn text(kind: u16, text: &str) -> Vec<u8> {
-    attribute(kind, &[text.as_bytes(), &[0]].concat())
-}
-
-fn number(kind: u16, number: i32) -> Vec<u8> {
-    attribute(kind, &number.to_be_bytes())
+fn batch_marker(marker: ControlMessage) -> Vec<u8> {
+    let subsystem = u8::from(NetfilterSubsystem::NfTables).into();
+    let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, subsystem);
+    netlink::encode(NetfilterMessage::new(header, marker), 0)
 }
 
 #[cfg(test)]
@@ -234,6 +265,11 @@ mod tests {
             let namespace = || netlink::namespace_of(own).unwrap();
             block(namespace()).unwrap();
             check(false);
+            let rules = Command::new("nft").args(["list", "ruleset"]).output().unwrap().stdout;
+            let rules = String::from_utf8(rules).unwrap();
+            let rule = r#"iif "lo" meta l4proto tcp meta mark != 0x0000c114 drop"#;
+            assert!(rules.contains(rule), "{rules}");
+
             unblock(namespace()).and_then(|()| unblock(namespace())).unwrap();
             check(true);
             drop(LoopbackBlock::new(own).unwrap());

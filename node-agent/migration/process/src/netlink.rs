@@ -4,11 +4,12 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 
+use netlink_packet_core::{
+    NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    NetlinkSerializable,
+};
 use nix::sched::{CloneFlags, setns};
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
-
-/// Length of the netlink message header (`struct nlmsghdr`).
-pub const HEADER_BYTES: usize = 16;
 
 /// Opens the network namespace of a process.
 pub fn namespace_of(pid: i32) -> io::Result<OwnedFd> {
@@ -31,16 +32,30 @@ pub fn open(namespace: OwnedFd, protocol: Protocol) -> io::Result<OwnedFd> {
     Ok(socket?)
 }
 
-/// Encodes a netlink message with its header.
-pub fn message(kind: u16, flags: u16, body: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADER_BYTES + body.len()).unwrap_or(u32::MAX);
-    [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat()
+/// Encodes a request with its header, which has `flags` besides `NLM_F_REQUEST`.
+pub fn encode<T: NetlinkSerializable>(request: T, flags: u16) -> Vec<u8> {
+    let mut header = NetlinkHeader::default();
+    header.flags = NLM_F_REQUEST | flags;
+    let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(request));
+    message.finalize();
+
+    let mut bytes = vec![0; message.buffer_len()];
+    message.serialize(&mut bytes);
+    bytes
 }
 
-/// Encodes a netlink attribute with its header and padding.
-pub fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
-    let mut bytes = [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
-    bytes.resize(bytes.len().next_multiple_of(4), 0);
-    bytes
+/// Decodes the first message of a datagram, and advances `datagram` to the next.
+///
+/// # Errors
+/// Fails if the message is truncated or malformed.
+pub fn decode_next<T: NetlinkDeserializable>(
+    datagram: &mut &[u8],
+) -> io::Result<NetlinkPayload<T>> {
+    const ALIGNMENT: usize = 4;
+
+    let message = NetlinkMessage::deserialize(datagram).map_err(io::Error::other)?;
+    let length = (message.header.length as usize).next_multiple_of(ALIGNMENT);
+    *datagram = datagram.get(length..).unwrap_or_default();
+
+    Ok(message.payload)
 }

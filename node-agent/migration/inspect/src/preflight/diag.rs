@@ -3,54 +3,28 @@
 //! A socket's file descriptor reveals neither the peer socket nor the number of connections in the
 //! accept queue.
 
+mod query;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::OwnedFd;
+use std::net::{IpAddr, SocketAddr};
 use std::{fmt, fs, io};
 
 use dray_fixups::sockets::is_within_task;
-use dray_process::netlink::{self, HEADER_BYTES};
-use rustix::net::{RecvFlags, netlink::SOCK_DIAG, recv};
+use netlink_packet_sock_diag::inet::{ExtensionFlags, StateFlags};
+use netlink_packet_sock_diag::unix::UnixResponse;
+use netlink_packet_sock_diag::unix::nlas::{Nla as UnixAttribute, UnixDiagName};
+use netlink_packet_sock_diag::{SOCK_DGRAM, TCP_LISTEN, TCP_SYN_RECV};
+use query::{DiagSocket, InetSocket};
 use serde::{Deserialize, Serialize};
 
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const REQUEST_DUMP: u16 = 0x301;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-/// Size of `struct unix_diag_msg`. The constants below are its attribute types (linux/unix_diag.h).
-const UNIX_MESSAGE_BYTES: usize = 16;
-const UNIX_NAME: u16 = 0;
-const UNIX_PEER: u16 = 2;
-const UNIX_WAITING: u16 = 3;
-const UNIX_QUEUES: u16 = 4;
-const UNIX_SHUTDOWN: u16 = 6;
 /// Shutdown state of a socket that can neither send nor receive because its peer was closed.
 const SHUT_BOTH: u8 = 3;
-const SHOW_NAME_PEER_AND_QUEUES: u32 = 1 | 4 | 8 | 16;
-/// Size of `struct inet_diag_msg` (linux/inet_diag.h).
-const INET_MESSAGE_BYTES: usize = 72;
-/// Offset of `idiag_rqueue` in `struct inet_diag_msg`: the number of unread bytes or, for a
-/// listener, of unaccepted connections.
-const RECV_QUEUE_OFFSET: usize = 56;
-const FAMILIES: [i32; 2] = [libc::AF_INET, libc::AF_INET6];
-/// TCP states from `enum tcp_state`. The `u32` constants below are bit masks of these states.
-const ESTABLISHED: u8 = 1;
-const LISTEN: u8 = 10;
-const HALF_OPEN: u32 = 1 << 3 | 1 << 12;
 /// TCP states in which the socket is closing and the peer hasn't acknowledged its FIN.
-const FIN_UNACKED: u32 = 1 << 4 | 1 << 9 | 1 << 11;
+const FIN_UNACKED: StateFlags =
+    StateFlags::FIN_WAIT1.union(StateFlags::LAST_ACK).union(StateFlags::CLOSING);
 /// TCP states in which the socket hasn't received the peer's FIN yet.
-const RECEIVING: u32 = 1 << ESTABLISHED | 1 << 4 | 1 << 5;
-/// Offset of `idiag_inode` in `struct inet_diag_msg`. The inode is 0 if no process owns the socket.
-const INODE_OFFSET: usize = 68;
-/// The sock_diag(7) attribute type that holds `struct tcp_info`. The next constant is the offset of
-/// its `tcpi_notsent_bytes` field.
-const INET_INFO: u16 = 2;
-const NOT_SENT_OFFSET: usize = 144;
-/// The attribute of a socket that has an upper layer protocol, such as kTLS.
-const INET_ULP_INFO: u16 = 19;
-/// Maximum size of one netlink response from the kernel.
-const RESPONSE_BYTES_MAX: usize = 32 << 10;
+const RECEIVING: StateFlags =
+    StateFlags::ESTABLISHED.union(StateFlags::FIN_WAIT1).union(StateFlags::FIN_WAIT2);
 
 /// The state of a Unix socket, as reported by sock_diag(7).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -143,26 +117,30 @@ impl fmt::Display for PendingSockets {
 /// # Errors
 /// Fails if the network namespace can't be entered or the sock_diag(7) query fails.
 pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
+    let diag = DiagSocket::open(pid)?;
     let mut found = PendingSockets::default();
-    let of = |protocol, states| FAMILIES.map(|family| inet_request(family, protocol, states));
-    let handshakes = of(libc::IPPROTO_TCP, 1 << LISTEN | HALF_OPEN | FIN_UNACKED);
-    let requests = [&[unix_request()][..], &handshakes, &of(libc::IPPROTO_UDP, u32::MAX)].concat();
-    let mut responses = query(pid, requests)?.into_iter();
-    add_unix(&responses.next().transpose()?.unwrap_or_default(), &mut found);
+    add_unix(&diag.unix()?, &mut found);
 
-    let messages =
-        responses.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
-    let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE_BYTES);
-    let (ending, beginning): (Bodies, Bodies) =
-        whole.partition(|message| 1 << message[1] & FIN_UNACKED != 0);
-    for message in beginning.iter() {
-        add_inet(message, &mut found);
+    let states = StateFlags::LISTEN | StateFlags::SYN_RECV | FIN_UNACKED;
+    let mut closed = Vec::new();
+    for socket in diag.tcp(states, ExtensionFlags::INFO)? {
+        match socket.state {
+            TCP_LISTEN if socket.unread > 0 => found.waiting.push(AcceptQueue {
+                address: socket.local,
+                connections: socket.unread,
+                inode: socket.inode,
+            }),
+            TCP_LISTEN => {}
+            // A client that hasn't responded for a second is gone or will retry.
+            TCP_SYN_RECV => found.half_open += u32::from(socket.retransmissions == 0),
+            _closing if socket.inode == 0 => closed.push(socket),
+            _closing => {}
+        }
     }
 
-    found.closed_peer_inodes = sockets_with_closed_peer(pid, &ending)?;
-    found.unsent = ending.iter().filter(|message| is_closed_with_unsent_data(message)).count();
-    let datagrams = responses.filter_map(Result::ok).flatten();
-    found.unread = datagrams.map(|message| read_u32(&message, RECV_QUEUE_OFFSET)).sum();
+    found.closed_peer_inodes = sockets_with_closed_peer(&diag, &closed)?;
+    found.unsent = closed.iter().filter(|socket| is_still_sending(socket)).count();
+    found.unread = diag.udp().iter().map(|socket| socket.unread).sum();
 
     Ok(found)
 }
@@ -178,210 +156,123 @@ pub fn peer_addresses(pid: i32) -> io::Result<Option<BTreeSet<IpAddr>>> {
         return Ok(None);
     }
 
-    let connections = tcp_sockets(pid, !(1 << LISTEN))?;
-    Ok(Some(
-        connections.iter().map(|message| address(message, REMOTE).ip().to_canonical()).collect(),
-    ))
+    let connections = DiagSocket::open(pid)?.tcp(!StateFlags::LISTEN, ExtensionFlags::empty())?;
+    Ok(Some(connections.iter().map(|socket| socket.remote.ip().to_canonical()).collect()))
 }
 
 /// Returns the local port and remote address of each established but unaccepted TCP connection.
 pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> {
+    let sockets = DiagSocket::open(pid)?.tcp(StateFlags::ESTABLISHED, ExtensionFlags::empty())?;
+
     // A connection gets an inode when it is accepted.
-    let waiting = tcp_sockets(pid, 1 << ESTABLISHED)?
-        .into_iter()
-        .filter(|message| read_u32(message, INODE_OFFSET) == 0);
-    Ok(waiting
-        .map(|message| (address(&message, LOCAL).port(), address(&message, REMOTE)))
-        .collect())
+    let waiting = sockets.iter().filter(|socket| socket.inode == 0);
+    Ok(waiting.map(|socket| (socket.local.port(), socket.remote)).collect())
 }
 
 /// Returns the inodes of the TCP sockets that listen or have an upper layer protocol.
 pub(super) fn listeners_and_ulp_sockets(pid: i32) -> io::Result<BTreeSet<u64>> {
-    const TIME_WAIT: u32 = 1 << 6;
-    let has_ulp = |message: &[u8]| {
-        attributes(&message[INET_MESSAGE_BYTES..]).any(|(kind, _)| kind == INET_ULP_INFO)
-    };
+    let sockets = DiagSocket::open(pid)?.tcp(!StateFlags::TIME_WAIT, ExtensionFlags::INFO)?;
 
-    let sockets = tcp_sockets(pid, !TIME_WAIT)?;
-    let wanted = sockets.iter().filter(|message| message[1] == LISTEN || has_ulp(message));
-    Ok(wanted.map(|message| read_u32(message, INODE_OFFSET).into()).collect())
+    let wanted = sockets.iter().filter(|socket| socket.state == TCP_LISTEN || socket.has_ulp);
+    Ok(wanted.map(|socket| socket.inode).collect())
 }
 
 /// Returns the local ports that have a half-open TCP connection. Ignores handshakes with two or
 /// more retransmissions, whose client is presumed gone.
 pub(super) fn half_open_ports(pid: i32) -> io::Result<BTreeSet<u16>> {
-    let open = tcp_sockets(pid, HALF_OPEN)?.into_iter().filter(|message| message[3] < 2);
-    Ok(open.map(|message| address(&message, LOCAL).port()).collect())
-}
+    let sockets = DiagSocket::open(pid)?.tcp(StateFlags::SYN_RECV, ExtensionFlags::empty())?;
 
-/// Returns whether a TCP socket that its process has closed still has unsent data. Returns false
-/// after three retransmissions, when the peer is presumed gone.
-fn is_closed_with_unsent_data(message: &[u8]) -> bool {
-    let mut attributes = attributes(&message[INET_MESSAGE_BYTES..]);
-    read_u32(message, INODE_OFFSET) == 0
-        && message[3] < 3
-        && attributes.any(|(kind, info)| kind == INET_INFO && read_u32(info, NOT_SENT_OFFSET) > 0)
-}
-
-/// Returns the inodes of the TCP sockets that still expect data from a peer in the same task that
-/// its process has closed. `ending` lists the closing sockets.
-fn sockets_with_closed_peer(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u64>> {
-    // Either end may be an IPv6 socket with an IPv4-mapped address.
-    let ends = |message: &[u8], order: [EndpointOffsets; 2]| {
-        order.map(|end| address(message, end)).map(|end| (end.ip().to_canonical(), end.port()))
-    };
-    let closed: BTreeSet<_> = ending
-        .iter()
-        .filter(|message| read_u32(message, INODE_OFFSET) == 0)
-        .map(|message| ends(message, [LOCAL, REMOTE]))
-        .filter(|&[own, peer]| is_within_task(own.into(), peer.into()))
-        .collect();
-    let receiving = if closed.is_empty() { Vec::new() } else { tcp_sockets(pid, RECEIVING)? };
-    let peers = receiving.iter().filter(|message| closed.contains(&ends(message, [REMOTE, LOCAL])));
-    Ok(peers
-        .map(|message| read_u32(message, INODE_OFFSET).into())
-        .filter(|inode| *inode != 0)
-        .collect())
-}
-
-fn tcp_sockets(pid: i32, states: u32) -> io::Result<Bodies> {
-    let requests = FAMILIES.map(|family| inet_request(family, libc::IPPROTO_TCP, states));
-    let responses = query(pid, requests.into())?.into_iter().collect::<io::Result<Vec<_>>>()?;
-    Ok(responses
-        .into_iter()
-        .flatten()
-        .filter(|message| message.len() >= INET_MESSAGE_BYTES)
-        .collect())
+    let recent = sockets.iter().filter(|socket| socket.retransmissions < 2);
+    Ok(recent.map(|socket| socket.local.port()).collect())
 }
 
 /// Returns the Unix sockets in the network namespace of `pid`, keyed by inode.
 pub(crate) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
-    let responses =
-        query(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
-    Ok(responses.concat().iter().filter_map(|message| unix_socket(message)).collect())
+    let responses = DiagSocket::open(pid)?.unix()?;
+    Ok(responses.iter().map(|socket| (socket.header.inode.into(), unix_socket(socket))).collect())
 }
 
-fn unix_request() -> Vec<u8> {
-    // The first word holds the address family in its lowest byte.
-    let words =
-        [libc::AF_UNIX.cast_unsigned(), u32::MAX, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
-    words.map(u32::to_le_bytes).concat()
+/// Returns whether a TCP socket has unsent data. Returns false after three retransmissions, when
+/// the peer is presumed gone.
+fn is_still_sending(socket: &InetSocket) -> bool {
+    socket.unsent_bytes > 0 && socket.retransmissions < 3
 }
 
-fn inet_request(family: i32, protocol: i32, states: u32) -> Vec<u8> {
-    let head = [family.to_le_bytes()[0], protocol.to_le_bytes()[0], 1 << (INET_INFO - 1), 0];
-    // Match any address and any cookie.
-    [&head[..], &states.to_ne_bytes(), &[0; 40], &[0xff; 8]].concat()
-}
-
-/// The bodies of the netlink messages that make up one sock_diag(7) response.
-type Bodies = Vec<Vec<u8>>;
-
-/// Sends sock_diag(7) requests in the network namespace of `pid` and returns one response per
-/// request.
-fn query(pid: i32, requests: Vec<Vec<u8>>) -> io::Result<Vec<io::Result<Bodies>>> {
-    let socket = netlink::open(netlink::namespace_of(pid)?, SOCK_DIAG)?;
-    let round_trip = |request: Vec<u8>| {
-        rustix::io::write(&socket, &netlink::message(SOCK_DIAG_BY_FAMILY, REQUEST_DUMP, &request))?;
-        read_response(&socket)
-    };
-    Ok(requests.into_iter().map(round_trip).collect())
-}
-
-fn read_response(socket: &OwnedFd) -> io::Result<Bodies> {
-    let mut bodies = Vec::new();
-    let mut buffer = vec![0; RESPONSE_BYTES_MAX];
-    loop {
-        let (read, _) = recv(socket, &mut buffer[..], RecvFlags::empty())?;
-        for (kind, body) in split_all(&buffer[..read], HEADER_BYTES, 4) {
-            match kind {
-                NLMSG_DONE => return Ok(bodies),
-                NLMSG_ERROR => {
-                    return Err(io::Error::from_raw_os_error(-read_u32(body, 0).cast_signed()));
-                }
-                _response => bodies.push(body.to_vec()),
-            }
+/// Returns the inodes of the TCP sockets that still expect data from a peer in the same task that
+/// its process has closed. `closed` lists the closing sockets that no process owns.
+fn sockets_with_closed_peer(diag: &DiagSocket, closed: &[InetSocket]) -> io::Result<BTreeSet<u64>> {
+    let mut closed_ends = BTreeSet::new();
+    for socket in closed {
+        let local = canonical(socket.local);
+        let remote = canonical(socket.remote);
+        if is_within_task(local, remote) {
+            closed_ends.insert((local, remote));
         }
     }
+    if closed_ends.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+
+    let mut inodes = BTreeSet::new();
+    for socket in diag.tcp(RECEIVING, ExtensionFlags::empty())? {
+        let peer_ends = (canonical(socket.remote), canonical(socket.local));
+        if socket.inode != 0 && closed_ends.contains(&peer_ends) {
+            inodes.insert(socket.inode);
+        }
+    }
+
+    Ok(inodes)
 }
 
-fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    split_all(bytes, 4, 2)
+/// Either end of an IPv4 connection may be an IPv6 socket with an IPv4-mapped address.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Yields the type and body of each netlink message or attribute in `bytes`. See [`split`].
-fn split_all(bytes: &[u8], head: usize, width: usize) -> impl Iterator<Item = (u16, &[u8])> {
-    let parts = std::iter::successors(split(bytes, head, width), move |(_, _, rest)| {
-        split(rest, head, width)
-    });
-    parts.map(|(kind, body, _)| (kind, body))
-}
-
-/// Splits one netlink message or attribute off the front of `bytes` and returns its type, its body
-/// and the remainder. The header starts with the total length (`width` bytes), followed by the type
-/// (two bytes).
-fn split(bytes: &[u8], head: usize, width: usize) -> Option<(u16, &[u8], &[u8])> {
-    let length = match width {
-        2 => usize::from(read_u16(bytes, 0)?),
-        _four => usize::try_from(u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?)).ok()?,
-    };
-    let body = bytes.get(head..length)?;
-    let after = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    Some((read_u16(bytes, width)?, body, after))
-}
-
-fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
-}
-
-/// Reads a `u32` in native byte order. Returns 0 if the message is too short.
-fn read_u32(bytes: &[u8], at: usize) -> u32 {
-    let four = bytes.get(at..at + 4).and_then(|four| four.try_into().ok());
-    four.map_or(0, u32::from_ne_bytes)
-}
-
-fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
+fn unix_socket(response: &UnixResponse) -> UnixSocket {
     let mut socket = UnixSocket::default();
-    let mut closed = false;
-    for (kind, body) in attributes(message.get(UNIX_MESSAGE_BYTES..)?) {
-        match kind {
-            UNIX_PEER => socket.peer = Some(read_u32(body, 0).into()),
-            UNIX_NAME => socket.name = Some(unix_name(body)),
-            UNIX_WAITING => {
-                socket.waiting =
-                    (0..body.len()).step_by(4).map(|at| read_u32(body, at).into()).collect();
+    for attribute in &response.nlas {
+        match attribute {
+            UnixAttribute::Peer(inode) => socket.peer = Some((*inode).into()),
+            UnixAttribute::Name(name) => socket.name = Some(unix_name(name)),
+            UnixAttribute::PendingConnections(inodes) => {
+                socket.waiting = inodes.iter().copied().map(u64::from).collect();
             }
-            UNIX_QUEUES => (socket.unread, socket.backlog) = (read_u32(body, 0), read_u32(body, 4)),
-            UNIX_SHUTDOWN => closed = body.first() == Some(&SHUT_BOTH),
+            UnixAttribute::ReceiveQueueLength(unread, backlog) => {
+                socket.unread = *unread;
+                socket.backlog = *backlog;
+            }
             _other => {}
         }
     }
 
     // A datagram socket isn't shut down when its peer closes, and it is never in an accept queue.
-    closed |= i32::from(message[1]) == libc::SOCK_DGRAM;
+    let is_closed =
+        response.shutdown_state() == Some(SHUT_BOTH) || response.header.kind == SOCK_DGRAM;
     // A closed peer has no inode. CRIU can restore a socket in that state (every JVM has one).
-    socket.peer = socket.peer.filter(|peer| *peer != 0 || !closed);
-    Some((read_u32(message, 4).into(), socket))
+    if is_closed && socket.peer == Some(0) {
+        socket.peer = None;
+    }
+
+    socket
 }
 
-/// Decodes a Unix socket address. An abstract name starts with a NUL byte, which is shown as `@`.
-fn unix_name(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes).into_owned();
-    match text.strip_prefix('\0') {
-        Some(name) => format!("@{name}"),
-        None => text.trim_end_matches('\0').to_owned(),
+/// Formats a Unix socket address. An abstract name starts with a NUL byte, which is shown as `@`.
+fn unix_name(name: &UnixDiagName) -> String {
+    match name {
+        UnixDiagName::Abstract(name) => format!("@{}", String::from_utf8_lossy(name)),
+        UnixDiagName::Pathname(path) => path.to_string_lossy().into_owned(),
     }
 }
 
-fn add_unix(messages: &Bodies, found: &mut PendingSockets) {
+fn add_unix(responses: &[UnixResponse], found: &mut PendingSockets) {
     let mut named = Vec::new();
-    for (message, (_, socket)) in
-        messages.iter().filter_map(|message| Some((message, unix_socket(message)?)))
-    {
+    for response in responses {
+        let socket = unix_socket(response);
         found.unix_waiting += socket.waiting.len();
-        named.extend(
-            (i32::from(message[1]) == libc::SOCK_DGRAM && socket.name.is_some()).then_some(socket),
-        );
+        if response.header.kind == SOCK_DGRAM && socket.name.is_some() {
+            named.push(socket);
+        }
     }
 
     // Unnamed senders can't be mixed up.
@@ -391,44 +282,15 @@ fn add_unix(messages: &Bodies, found: &mut PendingSockets) {
     }
 }
 
-fn add_inet(message: &[u8], found: &mut PendingSockets) {
-    let state = message[1];
-    let retransmitted = message[3];
-    let waiting = read_u32(message, RECV_QUEUE_OFFSET);
-    match (state, waiting) {
-        (LISTEN, 0) => {}
-        (LISTEN, connections) => found.waiting.push(AcceptQueue {
-            address: address(message, LOCAL),
-            connections,
-            inode: read_u32(message, INODE_OFFSET).into(),
-        }),
-        // A client that hasn't responded for a second is gone or will retry.
-        _half_open => found.half_open += u32::from(retransmitted == 0),
-    }
-}
-
-/// Offsets of one endpoint's port and IP address in `struct inet_diag_msg`.
-type EndpointOffsets = (usize, usize);
-const LOCAL: EndpointOffsets = (4, 8);
-const REMOTE: EndpointOffsets = (6, 24);
-
-fn address(message: &[u8], (port, ip): EndpointOffsets) -> SocketAddr {
-    let port = u16::from_be_bytes([message[port], message[port + 1]]);
-    let mut bytes = [0; 16];
-    bytes.copy_from_slice(&message[ip..ip + 16]);
-
-    let ip = if i32::from(message[0]) == libc::AF_INET {
-        IpAddr::from(Ipv4Addr::new(bytes[0], bytes[1], bytes[2], bytes[3]))
-    } else {
-        IpAddr::from(Ipv6Addr::from(bytes))
-    };
-    SocketAddr::new(ip, port)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsStr;
+    use std::io::Write;
     use std::net::{TcpListener, TcpStream, UdpSocket};
+    use std::os::unix::ffi::OsStrExt;
     use std::os::unix::net::UnixStream;
+
+    use rustix::net::{AddressFamily, SocketAddrUnix, SocketType};
 
     use super::*;
 
@@ -483,8 +345,46 @@ mod tests {
     }
 
     #[test]
+    fn closed_connection_is_pending_while_it_has_unsent_data() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut sender = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (receiver, _) = listener.accept().unwrap();
+
+        sender.set_nonblocking(true).unwrap();
+        while sender.write(&[0; 1 << 16]).is_ok() {}
+        assert!(!pending_sockets(own()).unwrap().closed_peer_inodes.contains(&inode(&receiver)));
+
+        drop(sender);
+        // A child that another test has forked holds the socket until it calls exec.
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
+        loop {
+            let pending = pending_sockets(own()).unwrap();
+            if pending.unsent > 0 && pending.closed_peer_inodes.contains(&inode(&receiver)) {
+                break;
+            }
+            assert!(std::time::Instant::now() < deadline, "{pending:?}");
+        }
+    }
+
+    /// A name that can't be decoded would hide all of a task's sockets.
+    #[test]
     fn decodes_unix_addresses() {
-        assert_eq!(unix_name(b"\0bus"), "@bus");
-        assert_eq!(unix_name(b"/run/x\0"), "/run/x");
+        let name_of = |address: SocketAddrUnix| {
+            let socket =
+                rustix::net::socket(AddressFamily::UNIX, SocketType::STREAM, None).unwrap();
+            rustix::net::bind(&socket, &address).unwrap();
+            unix_sockets(own()).unwrap()[&inode(&socket)].name.clone().unwrap()
+        };
+
+        let bus = format!("bus\0{}", own());
+        let address = SocketAddrUnix::new_abstract_name(bus.as_bytes()).unwrap();
+        assert_eq!(name_of(address), format!("@{bus}"));
+
+        let dir = tempfile::tempdir_in("/tmp").unwrap();
+        let not_utf8 = dir.path().join(OsStr::from_bytes(b"\xff"));
+        let without_nul = format!("{:x<108}", format!("{}/", dir.path().display())).into();
+        for path in [dir.path().join("x"), not_utf8, without_nul] {
+            assert_eq!(name_of(SocketAddrUnix::new(&path).unwrap()), path.to_string_lossy());
+        }
     }
 }
