@@ -31,7 +31,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use dray_criu::cow::separate_offsets;
-use dray_criu::image::{ImagePatchError, clear_parent_death_signals};
+use dray_criu::image::clear_parent_death_signals;
+use dray_criu::image_file::ImagePatchError;
 use dray_criu::jail::{self, open_detached};
 use dray_criu::rpc::{CriuOptions, CriuRequest, InheritFd, Kind};
 use dray_criu::session::{CriuEnvironment, CriuNotification, CriuSessionError, HookResult};

@@ -12,26 +12,11 @@ use std::path::{Path, PathBuf};
 
 use dray_linux::error::OsContext;
 
-use crate::files::{self, FLAGS, ID, OFFSET, REGULAR_NAME, REGULAR_OWNER};
-use crate::image::{ImagePatchError, MAGIC_BYTES, edit_entries, images_named};
-use crate::wire::{self, MalformedMessage, RawMessage};
+use crate::files::{regular_entry, regular_file};
+use crate::image_file::{ImageFile, ImagePatchError, MAGIC_BYTES, images_named};
+use crate::messages::{FileEntry, FileOwner, GhostFile, Remap, Time, remap_kind};
+use crate::wire::{self, MalformedMessage};
 
-// Field numbers from CRIU's `ghost-file.proto`, `time.proto`, `remap-file-path.proto` and
-// `fown.proto`.
-const GHOST_UID: u32 = 1;
-const GHOST_GID: u32 = 2;
-const GHOST_MODE: u32 = 3;
-const GHOST_DEVICE: u32 = 4;
-const GHOST_INODE: u32 = 5;
-const GHOST_TIMES: [u32; 2] = [7, 8];
-const GHOST_SIZE: u32 = 10;
-const TIME_SECONDS: u32 = 1;
-const TIME_MICROSECONDS: u32 = 2;
-const REMAP_STAND_IN: u32 = 2;
-const REMAP_KIND: u32 = 3;
-const KIND_LINKED: u32 = 0;
-const KIND_GHOST: u32 = 1;
-const OWNER_FIELDS: [u32; 5] = [1, 2, 3, 4, 5];
 const HEADER_BYTES_MAX: u64 = 4096;
 
 /// A deleted file in CRIU's images, with what CRIU would have set on it. The IDs are those inside
@@ -57,8 +42,7 @@ pub fn list(images: &Path) -> Result<Vec<Ghost>, ImagePatchError> {
         File::open(&path)
             .and_then(|file| file.take(HEADER_BYTES_MAX).read_to_end(&mut start))
             .path_context("read CRIU image", &path)?;
-        ghost(&path, &start)
-            .map_err(|_| ImagePatchError::Malformed { path, reason: "malformed ghost file" })
+        ghost(&path, &start).map_err(|cause| ImagePatchError::Malformed { path, cause })
     };
     images_named(images, "ghost-file-")?.into_iter().map(read).collect()
 }
@@ -68,25 +52,22 @@ fn ghost(path: &Path, image: &[u8]) -> Result<Ghost, MalformedMessage> {
     let number = digits
         .and_then(|digits| u32::from_str_radix(digits, 16).ok())
         .ok_or(MalformedMessage::Corrupt)?;
-    let header = wire::entries(image.get(MAGIC_BYTES..).unwrap_or_default())
-        .next()
-        .ok_or(MalformedMessage::Corrupt)??;
-    let time = |field| {
-        let time = header.message(field)?;
-        Ok::<_, MalformedMessage>([time.long(TIME_SECONDS)?, time.long(TIME_MICROSECONDS)?])
-    };
+    let header: GhostFile<'_> = wire::first_entry(image.get(MAGIC_BYTES..).unwrap_or_default())?;
 
-    // The kernel's encoding, which has the minor number in the low 20 bits.
-    let device = header.number(GHOST_DEVICE)?;
+    let device = header.device()?;
     Ok(Ghost {
         number,
-        id: [rustix::fs::makedev(device >> 20, device & 0xf_ffff), header.long(GHOST_INODE)?],
-        uid: header.number(GHOST_UID)?,
-        gid: header.number(GHOST_GID)?,
-        mode: header.number(GHOST_MODE)?,
-        size: header.has(GHOST_SIZE).then(|| header.long(GHOST_SIZE)).transpose()?,
-        times: [time(GHOST_TIMES[0])?, time(GHOST_TIMES[1])?],
+        id: [rustix::fs::makedev(device >> 20, device & 0xf_ffff), header.inode()?],
+        uid: header.uid()?,
+        gid: header.gid()?,
+        mode: header.mode()?,
+        size: header.size()?,
+        times: [time(&header.accessed()?)?, time(&header.modified()?)?],
     })
+}
+
+fn time(time: &Time<'_>) -> Result<[u64; 2], MalformedMessage> {
+    Ok([time.seconds()?, time.microseconds()?])
 }
 
 /// Makes all uses of a deleted file refer to one ghost. CRIU makes a ghost for each use if the
@@ -104,13 +85,11 @@ pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
         replacements.insert(ghost.number, *first_by_id.entry(ghost.id).or_insert(ghost.number));
     }
 
-    edit_entries(&remaps, |remaps| {
-        for remap in remaps {
-            if remap.number(REMAP_KIND)? == KIND_GHOST
-                && let Some(first) = replacements.get(&remap.number(REMAP_STAND_IN)?)
-            {
-                remap.set_numbers(REMAP_STAND_IN, [*first]);
-            }
+    ImageFile::load(remaps)?.edit_each(|remap: &mut Remap<'_>| {
+        if remap.kind()? == remap_kind::GHOST
+            && let Some(first) = replacements.get(&remap.stand_in()?)
+        {
+            remap.set_stand_in(*first);
         }
         Ok(())
     })
@@ -123,44 +102,39 @@ pub fn use_stand_ins(
     ghost: &Ghost,
     path: &Path,
 ) -> Result<Vec<String>, ImagePatchError> {
-    let mut last_id = 0;
+    let files = ImageFile::load(images.join("files.img"))?;
+    let mut last_id = files.read_each(FileEntry::id)?.into_iter().max().unwrap_or(0);
+
     let mut ids = Vec::new();
-    edit_entries(&images.join("files.img"), |all| files::last_id(all).map(|id| last_id = id))?;
-    edit_entries(&images.join("remap-fpath.img"), |remaps| {
-        for remap in remaps {
-            if remap.number(REMAP_KIND)? == KIND_GHOST
-                && remap.number(REMAP_STAND_IN)? == ghost.number
-            {
-                last_id = last_id.checked_add(1).ok_or(MalformedMessage::Corrupt)?;
-                remap.set_numbers(REMAP_KIND, [KIND_LINKED]);
-                remap.set_numbers(REMAP_STAND_IN, [last_id]);
-                ids.push(last_id);
-            }
+    ImageFile::load(images.join("remap-fpath.img"))?.edit_each(|remap: &mut Remap<'_>| {
+        if remap.kind()? == remap_kind::GHOST && remap.stand_in()? == ghost.number {
+            last_id = last_id.checked_add(1).ok_or(MalformedMessage::Corrupt)?;
+            remap.set_kind(remap_kind::LINKED);
+            remap.set_stand_in(last_id);
+            ids.push(last_id);
         }
         Ok(())
     })?;
 
-    let suffixes: Vec<String> = ids.iter().map(|id| format!(".{id}")).collect();
-    edit_entries(&images.join("files.img"), |files| {
-        let name = |suffix: &str| [path.as_os_str().as_encoded_bytes(), suffix.as_bytes()].concat();
-        files.extend(ids.iter().zip(&suffixes).map(|(id, suffix)| regular_file(*id, name(suffix))));
-        Ok(())
-    })?;
-
-    Ok(suffixes)
+    files.edit(|files| {
+        let mut suffixes = Vec::new();
+        for id in ids {
+            let suffix = format!(".{id}");
+            let mut name = path.as_os_str().to_owned();
+            name.push(&suffix);
+            files.push(regular_entry(id, regular_file(id, name.as_ref(), 0, no_owner())));
+            suffixes.push(suffix);
+        }
+        Ok(suffixes)
+    })
 }
 
-fn regular_file(id: u32, name: Vec<u8>) -> RawMessage<'static> {
-    let [mut regular, mut owner]: [RawMessage<'_>; 2] = Default::default();
-    for field in OWNER_FIELDS {
-        owner.set_numbers(field, [0]);
-    }
-
-    for (field, number) in [(ID, id), (FLAGS, 0), (OFFSET, 0)] {
-        regular.set_numbers(field, [number]);
-    }
-
-    regular.set_bytes(REGULAR_OWNER, [owner.encode()]);
-    regular.set_bytes(REGULAR_NAME, [name]);
-    files::regular_entry(id, &regular)
+fn no_owner<'a>() -> FileOwner<'a> {
+    let mut owner = FileOwner::default();
+    owner.set_uid(0);
+    owner.set_effective_uid(0);
+    owner.set_signal(0);
+    owner.set_pid_type(0);
+    owner.set_pid(0);
+    owner
 }

@@ -8,29 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::cow::{FILE_ID, MAPPINGS, STATUS};
-use crate::files::{
-    ENTRY_KIND, ENTRY_REGULAR, FLAGS, ID, KIND_REGULAR, OFFSET, REGULAR_IS_EXTERNAL, REGULAR_NAME,
-    REGULAR_OWNER,
+use crate::files::regular_file;
+use crate::image_file::{ImageFile, ImagePatchError, images_named};
+use crate::messages::{
+    Descriptor, FileEntry, Mapping, MemfdInode, Memory, file_kind, mapping_status,
 };
-use crate::image::{ImagePatchError, edit_entries, images_named};
-use crate::wire::{MalformedMessage, RawMessage};
-
-// Field numbers and flags from CRIU's `memfd.proto`, `fdinfo.proto` and `image.h`.
-const INODE_UID: u32 = 2;
-const INODE_GID: u32 = 3;
-const INODE_SIZE: u32 = 4;
-const INODE_NUMBER: u32 = 5;
-const INODE_SEALS: u32 = 6;
-const INODE_ID: u32 = 7;
-const INODE_HUGE_PAGES: u32 = 8;
-const INODE_MODE: u32 = 9;
-const ENTRY_MEMFD: u32 = 20;
-const DESCRIPTOR_KIND: u32 = 3;
-const KIND_MEMFD: u32 = 18;
-const MEMFD_OWNER: u32 = 4;
-const MEMFD_INODE_ID: u32 = 5;
-const IS_MEMFD_MAPPING: u64 = 1 << 14;
+use crate::wire::MalformedMessage;
 
 /// The start of every [`inherit_key`].
 pub const INHERIT_KEY_PREFIX: &str = "dray-memfd[";
@@ -71,102 +54,88 @@ pub fn make_external(
         return Ok(found);
     }
 
-    edit_entries(&path, |entries| {
-        for entry in std::mem::take(entries) {
-            let key = memfd_key(entry.long(INODE_NUMBER)?, entry.has(INODE_HUGE_PAGES));
+    ImageFile::load(path)?.edit(|inodes: &mut Vec<MemfdInode<'_>>| {
+        for inode in std::mem::take(inodes) {
+            let key = memfd_key(inode.inode_number()?, inode.huge_page_flags()?.is_some());
             if keys.contains(&key) {
-                key_of_id.insert(entry.long(INODE_ID)?, key);
-                found.insert(key, attributes(&entry)?);
+                key_of_id.insert(inode.id()?, key);
+                found.insert(key, attributes(&inode)?);
             } else {
-                entries.push(entry);
+                inodes.push(inode);
             }
         }
         Ok(())
     })?;
 
     let mut files = BTreeSet::new();
-    edit_entries(&images.join("files.img"), |entries| {
-        entries
-            .iter_mut()
-            .try_for_each(|entry| convert_file(entry, &key_of_id).map(|id| files.extend(id)))
+    ImageFile::load(images.join("files.img"))?.edit_each(|file| {
+        files.extend(convert_file(file, &key_of_id)?);
+        Ok(())
     })?;
 
     for path in images_named(images, "fdinfo-")? {
-        edit_entries(&path, |entries| {
-            entries.iter_mut().try_for_each(|fd| convert_descriptor(fd, &files))
-        })?;
+        ImageFile::load(path)?.edit_each(|fd| convert_descriptor(fd, &files))?;
     }
 
     for path in images_named(images, "mm-")? {
-        edit_entries(&path, |entries| {
-            entries.iter_mut().try_for_each(|memory| convert_mappings(memory, &files))
+        ImageFile::load(path)?.edit_each(|memory: &mut Memory<'_>| {
+            memory.edit_mappings(|mapping| convert_mapping(mapping, &files))
         })?;
     }
 
     Ok(found)
 }
 
-fn attributes(inode: &RawMessage<'_>) -> Result<MemfdAttributes, MalformedMessage> {
+fn attributes(inode: &MemfdInode<'_>) -> Result<MemfdAttributes, MalformedMessage> {
     Ok(MemfdAttributes {
-        uid: inode.number(INODE_UID)?,
-        gid: inode.number(INODE_GID)?,
-        mode: inode.number(INODE_MODE)?,
-        size: inode.long(INODE_SIZE)?,
-        seals: inode.number(INODE_SEALS)?,
+        uid: inode.uid()?,
+        gid: inode.gid()?,
+        mode: inode.mode()?,
+        size: inode.size()?,
+        seals: inode.seals()?,
     })
 }
 
 /// Converts an open file of one of the memfds, and returns its ID.
 fn convert_file(
-    entry: &mut RawMessage<'_>,
+    entry: &mut FileEntry<'_>,
     key_of_id: &BTreeMap<u64, u64>,
 ) -> Result<Option<u64>, MalformedMessage> {
-    if entry.number(ENTRY_KIND)? != KIND_MEMFD {
+    if entry.kind()? != file_kind::MEMFD {
         return Ok(None);
     }
 
-    let memfd = entry.message(ENTRY_MEMFD)?;
-    let Some(key) = key_of_id.get(&memfd.long(MEMFD_INODE_ID)?) else { return Ok(None) };
-    let id = memfd.long(ID)?;
-    let mut regular = RawMessage::default();
-    for field in [ID, FLAGS, OFFSET] {
-        regular.set_long(field, memfd.long(field)?);
-    }
+    let memfd = entry.memfd()?.ok_or(MalformedMessage::Incomplete)?;
+    let Some(key) = key_of_id.get(&memfd.inode_id()?) else { return Ok(None) };
+    let id = memfd.id()?;
+    let mut regular = regular_file(id, inherit_key(*key).as_ref(), memfd.flags()?, memfd.owner()?);
+    regular.set_offset(memfd.offset()?);
+    regular.set_is_external(1);
 
-    regular.set_bytes(REGULAR_OWNER, [memfd.bytes(MEMFD_OWNER)?]);
-    regular.set_bytes(REGULAR_NAME, [inherit_key(*key)]);
-    regular.set_numbers(REGULAR_IS_EXTERNAL, [1]);
-    entry.set_numbers(ENTRY_KIND, [KIND_REGULAR]);
-    entry.set_numbers(ENTRY_MEMFD, []);
-    entry.set_bytes(ENTRY_REGULAR, [regular.encode()]);
+    entry.set_kind(file_kind::REGULAR);
+    entry.set_memfd(None);
+    entry.set_regular(regular);
 
-    Ok(Some(id))
+    Ok(Some(id.into()))
 }
 
 fn convert_descriptor(
-    fd: &mut RawMessage<'_>,
+    fd: &mut Descriptor<'_>,
     files: &BTreeSet<u64>,
 ) -> Result<(), MalformedMessage> {
-    if fd.number(DESCRIPTOR_KIND)? == KIND_MEMFD && files.contains(&fd.long(ID)?) {
-        fd.set_numbers(DESCRIPTOR_KIND, [KIND_REGULAR]);
+    if fd.kind()? == file_kind::MEMFD && files.contains(&u64::from(fd.file_id()?)) {
+        fd.set_kind(file_kind::REGULAR);
     }
     Ok(())
 }
 
-fn convert_mappings(
-    memory: &mut RawMessage<'_>,
+fn convert_mapping(
+    mapping: &mut Mapping<'_>,
     files: &BTreeSet<u64>,
 ) -> Result<(), MalformedMessage> {
-    let mut mappings = Vec::new();
-    for mapping in memory.messages(MAPPINGS) {
-        let mut mapping = mapping?;
-        let status = mapping.long(STATUS)?;
-        if status & IS_MEMFD_MAPPING != 0 && files.contains(&mapping.long(FILE_ID)?) {
-            mapping.set_long(STATUS, status & !IS_MEMFD_MAPPING);
-        }
-        mappings.push(mapping.encode());
+    let status = mapping.status()?;
+    if status & mapping_status::MEMFD != 0 && files.contains(&mapping.file_id()?) {
+        mapping.set_status(status & !mapping_status::MEMFD);
     }
-
-    memory.set_bytes(MAPPINGS, mappings);
     Ok(())
 }

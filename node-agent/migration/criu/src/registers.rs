@@ -2,34 +2,25 @@
 
 use std::path::Path;
 
-use crate::image::{ImagePatchError, edit_entries, images_named};
-use crate::wire::{MalformedMessage, RawMessage};
-
-/// The field numbers on the way from a `core` image to its extended registers (`core.proto` and
-/// `core-x86.proto`).
-pub const CORE_REGISTERS: u32 = 2;
-pub const REGISTERS_FPU: u32 = 3;
-pub const FPU_XSAVE: u32 = 13;
+use crate::image_file::{ImageFile, ImagePatchError, images_named};
+use crate::messages::Core;
+use crate::wire::MalformedMessage;
 
 /// Removes the extended registers of all threads. CRIU refuses them on a CPU without XSAVE, even if
 /// they are unused. The caller must have checked that they are.
 pub fn remove_xsave(images: &Path) -> Result<(), ImagePatchError> {
-    images_named(images, "core-")?
-        .iter()
-        .try_for_each(|path| edit_entries(path, |cores| cores.iter_mut().try_for_each(remove_from)))
+    for path in images_named(images, "core-")? {
+        ImageFile::load(path)?.edit_each(remove_from)?;
+    }
+    Ok(())
 }
 
-fn remove_from(core: &mut RawMessage<'_>) -> Result<(), MalformedMessage> {
-    // A zombie has no registers.
-    if !core.has(CORE_REGISTERS) {
-        return Ok(());
-    }
-
-    let mut registers = core.message(CORE_REGISTERS)?;
-    let mut fpu = registers.message(REGISTERS_FPU)?;
-    fpu.set_numbers(FPU_XSAVE, []);
-    registers.set_bytes(REGISTERS_FPU, [fpu.encode()]);
-    core.set_bytes(CORE_REGISTERS, [registers.encode()]);
+fn remove_from(core: &mut Core<'_>) -> Result<(), MalformedMessage> {
+    let Some(mut registers) = core.registers()? else { return Ok(()) };
+    let mut fpu = registers.fpu()?;
+    fpu.set_xsave(None);
+    registers.set_fpu(fpu);
+    core.set_registers(Some(registers));
 
     Ok(())
 }
@@ -37,14 +28,15 @@ fn remove_from(core: &mut RawMessage<'_>) -> Result<(), MalformedMessage> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::{Message, RawMessage};
 
     #[test]
     fn keeps_all_other_registers() {
         // Each level has the field 1. The innermost message also has an empty XSAVE area.
-        let mut core =
-            RawMessage::parse(b"\x08\x01\x12\x08\x08\x02\x1a\x04\x08\x03\x6a\x00").unwrap();
+        let raw = RawMessage::parse(b"\x08\x01\x12\x08\x08\x02\x1a\x04\x08\x03\x6a\x00").unwrap();
+        let mut core = Core::from_raw(raw);
         remove_from(&mut core).unwrap();
         assert_eq!(core.encode(), b"\x08\x01\x12\x06\x08\x02\x1a\x02\x08\x03");
-        remove_from(&mut RawMessage::default()).unwrap();
+        remove_from(&mut Core::default()).unwrap();
     }
 }

@@ -3,6 +3,7 @@
 //! Image validation must see the same values as CRIU. Protobuf libraries differ in how they handle
 //! duplicate fields, oversized integers and strings with a NUL byte, so this parser rejects all
 //! three. Unlike prost, it preserves unknown fields, so that an image can be rewritten.
+//! [`crate::messages`] gives the fields names and types.
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
@@ -28,27 +29,60 @@ pub enum MalformedMessage {
     /// The protobuf field with this number is missing, duplicated or invalid.
     #[error("protobuf field {0} is missing, duplicated or has an invalid value")]
     Field(u32),
+    /// An entry or a nested message is missing, although others depend on it.
+    #[error("a required protobuf message is missing")]
+    Incomplete,
+}
+
+/// A protobuf message that borrows from the image `'a`.
+pub trait Message<'a> {
+    fn from_raw(raw: RawMessage<'a>) -> Self;
+
+    /// Encodes all fields, including those that the type doesn't declare.
+    fn encode(&self) -> Vec<u8>;
+}
+
+/// The type of a protobuf field's value. It may borrow from the message `'m` or the image `'a`.
+pub trait FieldType<'m, 'a>: Sized {
+    /// What a missing required field reads as. With `None`, reading such a field fails.
+    const DEFAULT: Option<Self> = None;
+
+    /// Returns `None` unless the value is of this type, without loss.
+    fn from_value(value: &'m Value<'a>) -> Option<Self>;
+
+    fn to_value(&self) -> Value<'a>;
 }
 
 /// A schema-less protobuf message: a list of field numbers and values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RawMessage<'a>(Vec<(u32, Value<'a>)>);
 
+/// The value of a protobuf field, as it is encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Value<'a> {
+pub enum Value<'a> {
     Number(u64),
     Bytes(Cow<'a, [u8]>),
 }
 
 /// Parses the length-prefixed protobuf entries of a CRIU image. `body` is the part after the magic
 /// numbers.
-pub fn entries(body: &[u8]) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
-    split_body(body).map(|entry| RawMessage::parse(entry?))
+pub fn entries<'a, M: Message<'a>>(
+    body: &'a [u8],
+) -> impl Iterator<Item = Result<M, MalformedMessage>> {
+    split_body(body).map(|entry| RawMessage::parse(entry?).map(M::from_raw))
+}
+
+/// Parses the first entry of a CRIU image. For most types of image, CRIU reads no other.
+///
+/// # Errors
+/// Fails if the entry is missing or malformed.
+pub fn first_entry<'a, M: Message<'a>>(body: &'a [u8]) -> Result<M, MalformedMessage> {
+    entries(body).next().ok_or(MalformedMessage::Incomplete)?
 }
 
 /// Splits the body of a CRIU image into its encoded entries, each of which follows its 32-bit
 /// length.
-pub fn split_body(mut body: &[u8]) -> impl Iterator<Item = Result<&[u8], MalformedMessage>> {
+fn split_body(mut body: &[u8]) -> impl Iterator<Item = Result<&[u8], MalformedMessage>> {
     std::iter::from_fn(move || {
         let rest = Some(std::mem::take(&mut body)).filter(|rest| !rest.is_empty())?;
         let parts = rest.split_first_chunk();
@@ -62,14 +96,10 @@ pub fn split_body(mut body: &[u8]) -> impl Iterator<Item = Result<&[u8], Malform
 
 /// Encodes entries as the body of a CRIU image, the part after the magic numbers.
 #[must_use]
-pub fn encode_body(entries: &[RawMessage<'_>]) -> Vec<u8> {
-    join_body(entries.iter().map(RawMessage::encode))
-}
-
-/// Joins encoded entries into the body of a CRIU image. The inverse of [`split_body`].
-pub fn join_body(entries: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+pub fn encode_body<'a>(entries: &[impl Message<'a>]) -> Vec<u8> {
     let mut body = Vec::new();
     for entry in entries {
+        let entry = entry.encode();
         body.extend(u32::try_from(entry.len()).unwrap_or(u32::MAX).to_le_bytes());
         body.extend(entry);
     }
@@ -101,92 +131,59 @@ impl<'a> RawMessage<'a> {
         if rest.is_empty() { Ok(Self(fields)) } else { Err(MalformedMessage::Corrupt) }
     }
 
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        for (field, value) in &self.0 {
-            let (wire, number, bytes) = match value {
-                Value::Number(number) => (WireType::Varint, *number, &[][..]),
-                Value::Bytes(bytes) => (WireType::LengthDelimited, bytes.len() as u64, &bytes[..]),
-            };
-            encode_key(*field, wire, &mut out);
-            encode_varint(number, &mut out);
-            out.extend_from_slice(bytes);
-        }
-        out
-    }
-
-    /// Replaces all values of a protobuf field with the given 32-bit integers.
-    pub fn set_numbers(&mut self, field: u32, numbers: impl IntoIterator<Item = u32>) {
-        self.set(field, numbers.into_iter().map(|number| Value::Number(number.into())));
-    }
-
-    /// Replaces all values of a protobuf field with one 64-bit integer.
-    pub fn set_long(&mut self, field: u32, number: u64) {
-        self.set(field, std::iter::once(Value::Number(number)));
-    }
-
-    /// Replaces all values of a protobuf field with the given strings or encoded messages.
-    pub fn set_bytes(&mut self, field: u32, all: impl IntoIterator<Item = impl Into<Vec<u8>>>) {
-        self.set(field, all.into_iter().map(|bytes| Value::Bytes(Cow::Owned(bytes.into()))));
-    }
-
-    /// Parses the nested messages in a repeated protobuf field.
-    pub fn messages(
-        &self,
-        field: u32,
-    ) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
-        self.values(field).map(move |value| {
-            RawMessage::parse(value.bytes().ok_or(MalformedMessage::Field(field))?)
-        })
-    }
-
-    /// Returns the file path in a required protobuf field.
+    /// Returns the value of a required protobuf field.
     ///
     /// # Errors
-    /// Fails if the field is missing, duplicated, not a string, or contains a NUL byte.
-    pub fn path(&self, field: u32) -> Result<&Path, MalformedMessage> {
-        let text = self.bytes(field)?;
-        if text.contains(&0) {
-            Err(MalformedMessage::Field(field))
-        } else {
-            Ok(Path::new(OsStr::from_bytes(text)))
+    /// Fails if the field is duplicated or not a `T`, or is missing and `T` has no default.
+    pub fn required<'m, T: FieldType<'m, 'a>>(&'m self, field: u32) -> Result<T, MalformedMessage> {
+        self.only(field)?.map_or(T::DEFAULT, T::from_value).ok_or(MalformedMessage::Field(field))
+    }
+
+    /// Returns the value of an optional protobuf field.
+    ///
+    /// # Errors
+    /// Fails if the field is duplicated or not a `T`.
+    pub fn optional<'m, T: FieldType<'m, 'a>>(
+        &'m self,
+        field: u32,
+    ) -> Result<Option<T>, MalformedMessage> {
+        let Some(value) = self.only(field)? else { return Ok(None) };
+        T::from_value(value).map(Some).ok_or(MalformedMessage::Field(field))
+    }
+
+    /// Returns the values of a repeated protobuf field. Packed numbers are an error.
+    pub fn repeated<'m, T: FieldType<'m, 'a>>(
+        &'m self,
+        field: u32,
+    ) -> impl Iterator<Item = Result<T, MalformedMessage>> {
+        self.values(field)
+            .map(move |value| T::from_value(value).ok_or(MalformedMessage::Field(field)))
+    }
+
+    /// Replaces all values of a protobuf field.
+    pub fn set<'m, T: FieldType<'m, 'a>>(&mut self, field: u32, all: impl IntoIterator<Item = T>) {
+        self.0.retain(|(number, _)| *number != field);
+        self.0.extend(all.into_iter().map(|value| (field, value.to_value())));
+    }
+
+    /// Applies `edit` to each nested message in a protobuf field.
+    ///
+    /// # Errors
+    /// Fails if a value is not a message, or `edit` fails.
+    pub fn edit_each<M: Message<'a>>(
+        &mut self,
+        field: u32,
+        mut edit: impl FnMut(&mut M) -> Result<(), MalformedMessage>,
+    ) -> Result<(), MalformedMessage> {
+        for (number, value) in &mut self.0 {
+            if *number == field {
+                let mut nested = M::from_value(value).ok_or(MalformedMessage::Field(field))?;
+                edit(&mut nested)?;
+                *value = nested.to_value();
+            }
         }
-    }
 
-    pub fn has(&self, field: u32) -> bool {
-        self.values(field).next().is_some()
-    }
-
-    /// Parses the nested message in a required protobuf field.
-    pub fn message(&self, field: u32) -> Result<RawMessage<'_>, MalformedMessage> {
-        RawMessage::parse(self.bytes(field)?)
-    }
-
-    /// Returns the bytes of a required protobuf field.
-    pub fn bytes(&self, field: u32) -> Result<&[u8], MalformedMessage> {
-        self.only(field)?.and_then(Value::bytes).ok_or(MalformedMessage::Field(field))
-    }
-
-    /// Returns a 32-bit integer protobuf field. A missing field reads as zero, as it does in CRIU.
-    pub fn number(&self, field: u32) -> Result<u32, MalformedMessage> {
-        u32::try_from(self.long(field)?).map_err(|_| MalformedMessage::Field(field))
-    }
-
-    /// Returns a 64-bit integer protobuf field. A missing field reads as zero, as it does in CRIU.
-    pub fn long(&self, field: u32) -> Result<u64, MalformedMessage> {
-        self.only(field)?.map_or(Some(0), Value::number).ok_or(MalformedMessage::Field(field))
-    }
-
-    /// Returns the 32-bit integers in a repeated protobuf field.
-    pub fn numbers(&self, field: u32) -> Result<Vec<u32>, MalformedMessage> {
-        let numbers = self.values(field).map(|value| u32::try_from(value.number()?).ok());
-        numbers.collect::<Option<_>>().ok_or(MalformedMessage::Field(field))
-    }
-
-    /// Whether a repeated protobuf field has an integer other than zero.
-    pub fn has_nonzero(&self, field: u32) -> bool {
-        self.values(field).any(|value| value.number() != Some(0))
+        Ok(())
     }
 
     fn only(&self, field: u32) -> Result<Option<&Value<'a>>, MalformedMessage> {
@@ -199,19 +196,93 @@ impl<'a> RawMessage<'a> {
         self.0.iter().filter(move |(number, _)| *number == field).map(|(_, value)| value)
     }
 
-    fn set(&mut self, field: u32, values: impl Iterator<Item = Value<'a>>) {
-        self.0.retain(|(number, _)| *number != field);
-        self.0.extend(values.map(|value| (field, value)));
+    fn into_owned(self) -> RawMessage<'static> {
+        let fields = self.0.into_iter().map(|(field, value)| match value {
+            Value::Number(number) => (field, Value::Number(number)),
+            Value::Bytes(bytes) => (field, Value::Bytes(bytes.into_owned().into())),
+        });
+        RawMessage(fields.collect())
     }
 }
 
-impl Value<'_> {
-    fn number(&self) -> Option<u64> {
-        if let Self::Number(number) = self { Some(*number) } else { None }
+impl<'a> Message<'a> for RawMessage<'a> {
+    fn from_raw(raw: Self) -> Self {
+        raw
     }
 
-    fn bytes(&self) -> Option<&[u8]> {
-        if let Self::Bytes(bytes) = self { Some(bytes) } else { None }
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for (field, value) in &self.0 {
+            let (wire, number, bytes) = match value {
+                Value::Number(number) => (WireType::Varint, *number, &[][..]),
+                Value::Bytes(bytes) => (WireType::LengthDelimited, bytes.len() as u64, &bytes[..]),
+            };
+            encode_key(*field, wire, &mut out);
+            encode_varint(number, &mut out);
+            out.extend_from_slice(bytes);
+        }
+        out
+    }
+}
+
+impl<'a> FieldType<'_, 'a> for u64 {
+    const DEFAULT: Option<Self> = Some(0);
+
+    fn from_value(value: &Value<'a>) -> Option<Self> {
+        if let Value::Number(number) = value { Some(*number) } else { None }
+    }
+
+    fn to_value(&self) -> Value<'a> {
+        Value::Number(*self)
+    }
+}
+
+impl<'a> FieldType<'_, 'a> for u32 {
+    const DEFAULT: Option<Self> = Some(0);
+
+    fn from_value(value: &Value<'a>) -> Option<Self> {
+        Self::try_from(u64::from_value(value)?).ok()
+    }
+
+    fn to_value(&self) -> Value<'a> {
+        Value::Number(u64::from(*self))
+    }
+}
+
+impl<'m, 'a> FieldType<'m, 'a> for &'m [u8] {
+    fn from_value(value: &'m Value<'a>) -> Option<Self> {
+        if let Value::Bytes(bytes) = value { Some(bytes) } else { None }
+    }
+
+    fn to_value(&self) -> Value<'a> {
+        Value::Bytes(self.to_vec().into())
+    }
+}
+
+impl<'m, 'a> FieldType<'m, 'a> for &'m Path {
+    fn from_value(value: &'m Value<'a>) -> Option<Self> {
+        // CRIU would see only the part before a NUL byte.
+        let text = <&[u8]>::from_value(value).filter(|text| !text.contains(&0))?;
+        Some(Path::new(OsStr::from_bytes(text)))
+    }
+
+    fn to_value(&self) -> Value<'a> {
+        self.as_os_str().as_bytes().to_value()
+    }
+}
+
+impl<'a, M: Message<'a>> FieldType<'_, 'a> for M {
+    fn from_value(value: &Value<'a>) -> Option<Self> {
+        let raw = match value {
+            Value::Bytes(Cow::Borrowed(bytes)) => RawMessage::parse(bytes).ok()?,
+            Value::Bytes(Cow::Owned(bytes)) => RawMessage::parse(bytes).ok()?.into_owned(),
+            Value::Number(_) => return None,
+        };
+        Some(M::from_raw(raw))
+    }
+
+    fn to_value(&self) -> Value<'a> {
+        Value::Bytes(self.encode().into())
     }
 }
 
@@ -244,21 +315,35 @@ mod tests {
     #[test]
     fn rejects_ambiguous_encodings() {
         let read = |bytes| RawMessage::parse(bytes).unwrap();
-        assert_eq!(read(b"\x08\x07").number(1), Ok(7));
-        assert!(read(b"\x08\x07\x08\x00").number(1).is_err(), "duplicate field");
-        assert!(read(b"\x0a\x00\x0a\x00").message(1).is_err(), "message split across two fields");
-        assert!(read(b"\x08\x87\x80\x80\x80\x10").number(1).is_err(), "integer exceeds 32 bits");
-        assert!(read(b"\x0a\x01\x07").numbers(1).is_err(), "packed repeated field");
-        assert!(read(b"\x0a\x03/\0a").path(1).is_err(), "NUL byte in path");
+        let number = |bytes| read(bytes).required::<u32>(1);
+        assert_eq!(number(b"\x08\x07".as_slice()), Ok(7));
+        assert!(number(b"\x08\x07\x08\x00").is_err(), "duplicate field");
+        assert!(number(b"\x08\x87\x80\x80\x80\x10").is_err(), "integer exceeds 32 bits");
+        assert!(read(b"\x08\x07\x08\x00").optional::<u32>(1).is_err(), "duplicate optional field");
+
+        let split = read(b"\x0a\x00\x0a\x00");
+        assert!(split.required::<RawMessage<'_>>(1).is_err(), "message split across two fields");
+        let packed = read(b"\x0a\x01\x07");
+        assert!(packed.repeated::<u32>(1).next().unwrap().is_err(), "packed repeated field");
+        assert!(read(b"\x0a\x03/\0a").required::<&Path>(1).is_err(), "NUL byte in path");
+    }
+
+    #[test]
+    fn only_a_missing_number_has_a_default() {
+        let empty = RawMessage::default();
+        assert_eq!(empty.required::<u32>(1), Ok(0));
+        assert_eq!(empty.required::<&[u8]>(1), Err(MalformedMessage::Field(1)));
+        assert_eq!(empty.required::<RawMessage<'_>>(1), Err(MalformedMessage::Field(1)));
     }
 
     proptest! {
         #[test]
         fn parsed_messages_round_trip(bytes in proptest::collection::vec(0_u8..20, 0..8)) {
-            entries(&bytes).for_each(drop);
+            entries::<RawMessage<'_>>(&bytes).for_each(drop);
             if let Ok(message) = RawMessage::parse(&bytes) {
                 let written = encode_body(std::slice::from_ref(&message));
-                prop_assert_eq!(entries(&written).collect::<Vec<_>>(), [Ok(message)]);
+                let read: Vec<Result<RawMessage<'_>, _>> = entries(&written).collect();
+                prop_assert_eq!(read, [Ok(message)]);
             }
         }
     }

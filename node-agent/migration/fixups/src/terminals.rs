@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use dray_linux::error::OsError;
+use dray_criu::image_file::ImagePatchError;
 use dray_linux::process::{descriptors, is_gone};
 use dray_process::freezer::{Freezer, FreezerError};
 use dray_process::inject::{InjectError, inject_syscalls};
@@ -75,8 +75,8 @@ pub enum TerminalError {
     Inspect(#[source] io::Error),
     #[error("{0} {1}")]
     Blocked(Name, TerminalBlocker),
-    #[error(transparent)]
-    Os(#[from] OsError),
+    #[error("failed to add terminal information to CRIU's images")]
+    Images(#[from] ImagePatchError),
     #[error("failed to trace the restored processes to restore their terminals")]
     Trace(#[source] io::Error),
     #[error("failed to set up the terminal of a restored process")]

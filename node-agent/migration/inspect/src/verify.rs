@@ -42,6 +42,7 @@ use std::path::Path;
 use container::{Container, Side};
 use contents::ContentChecksums;
 pub use contents::has_contents;
+use dray_criu::image_file::ImagePatchError;
 use dray_process::freezer::Freezer;
 use dray_process::threads::{BackgroundJob, THIS_THREAD, raise_priority};
 use inspect::Inspection;
@@ -68,6 +69,8 @@ pub enum VerifyError {
     Inspect(#[source] io::Error),
     #[error("failed to read or write the verification snapshot of the frozen container")]
     Snapshot(#[source] io::Error),
+    #[error(transparent)]
+    Images(#[from] ImagePatchError),
     /// Essential state that CRIU lost couldn't be reapplied, so the container must not run.
     #[error("failed to reapply container state that CRIU does not restore")]
     Reapply(#[source] io::Error),
@@ -144,7 +147,7 @@ impl PendingSnapshot {
     /// next to the CRIU images.
     pub fn finish(self, images: &Path) -> Result<(), VerifyError> {
         let captured = self.0.join().map_err(VerifyError::Inspect)?;
-        socket_files::undelete(images, &captured.linked_sockets).map_err(VerifyError::Snapshot)?;
+        socket_files::undelete(images, &captured.linked_sockets)?;
         std::fs::write(images.join(SNAPSHOT_FILE), captured.snapshot).map_err(VerifyError::Snapshot)
     }
 }

@@ -35,8 +35,8 @@ fn edit_entries(dir: &Path, name: &str, change: impl FnOnce(&mut Vec<RawMessage<
     fs::write(path, [magic, &wire::encode_body(&entries)].concat()).expect("write");
 }
 
-/// Applies `change` to every message at the field path `way`. Field numbers come from CRIU's
-/// `.proto` files.
+/// Applies `change` to every message at `field_path`. The numbers come from CRIU's `.proto` files,
+/// so that they also check those that Dray declares.
 fn edit(dir: &Path, name: &str, field_path: &[u32], change: impl Fn(&mut RawMessage<'_>)) {
     edit_entries(dir, name, |entries| {
         entries.iter_mut().for_each(|entry| descend(entry, field_path, &change))
@@ -45,27 +45,26 @@ fn edit(dir: &Path, name: &str, field_path: &[u32], change: impl Fn(&mut RawMess
 
 fn descend(message: &mut RawMessage<'_>, field_path: &[u32], change: &dyn Fn(&mut RawMessage<'_>)) {
     let Some((field, rest)) = field_path.split_first() else { return change(message) };
-    let changed = message.messages(*field).flatten().map(|mut inner| {
-        descend(&mut inner, rest, change);
-        inner.encode()
+    let edited = message.edit_each(*field, |inner| {
+        descend(inner, rest, change);
+        Ok(())
     });
-    let changed: Vec<_> = changed.collect();
-    message.set_bytes(*field, changed);
+    edited.expect("nested messages");
 }
 
 fn set(dir: &Path, name: &str, way: &[u32], number: u32) {
     let (field, way) = way.split_last().expect("a field");
-    edit(dir, name, way, |message| message.set_numbers(*field, [number]));
+    edit(dir, name, way, |message| message.set(*field, [number]));
 }
 
 fn edit_mount(dir: &Path, point: &str, change: impl Fn(&mut RawMessage<'_>)) {
     edit_entries(dir, "mountpoints", |all| {
-        change(all.iter_mut().find(|one| one.path(7) == Ok(point.as_ref())).expect(point))
+        change(all.iter_mut().find(|one| one.required(7) == Ok(Path::new(point))).expect(point))
     });
 }
 
 fn rename_files(dir: &Path, path: &str) {
-    edit(dir, "files", &[3], |file| file.set_bytes(6, [path]));
+    edit(dir, "files", &[3], |file| file.set(6, [Path::new(path)]));
 }
 
 fn share_with_node(dir: &Path, namespace: u32) {
@@ -74,25 +73,20 @@ fn share_with_node(dir: &Path, namespace: u32) {
 }
 
 fn add_extent(maps: &mut RawMessage<'_>) {
-    let ours = maps.messages(1).flatten().map(|extent| extent.encode());
+    let mut all: Vec<RawMessage<'_>> = maps.repeated(1).flatten().collect();
     // Maps container ID 65536 to host root.
-    let all: Vec<_> = ours.chain([b"\x08\x80\x80\x04\x10\x00\x18\x01".to_vec()]).collect();
-    maps.set_bytes(1, all);
+    all.push(RawMessage::parse(b"\x08\x80\x80\x04\x10\x00\x18\x01").expect("an extent"));
+    maps.set(1, all);
 }
 
 fn add_memfd_with_taken_id(dir: &Path) {
     edit_entries(dir, "files", |all| {
-        let named = all
-            .iter()
-            .find(|file| file.has(3))
-            .expect("a named file")
-            .bytes(3)
-            .expect("bytes")
-            .to_vec();
+        let named: RawMessage<'_> =
+            all.iter().find_map(|file| file.required(3).ok()).expect("a named file");
 
         let mut memfd = RawMessage::default();
-        memfd.set_numbers(1, [18]);
-        memfd.set_bytes(20, [named]);
+        memfd.set(1, [18_u32]);
+        memfd.set(20, [named]);
 
         all.push(memfd);
     });
@@ -131,7 +125,7 @@ const FORGERIES: &[Forgery] = &[
     ("open file limit 1000000", |dir| set(dir, "core-1.", &[3, 8, 1, 2], 1_000_000)),
     ("has no seccomp filter", |dir| set(dir, "core-2.", &[5, 11], 0)),
     ("process 1 uses rseq", |dir| {
-        edit(dir, "core-1.", &[5], |thread| thread.set_bytes(15, [b"\x08\x20"]))
+        edit(dir, "core-1.", &[5], |thread| thread.set(15, [b"\x08\x20".as_slice()]))
     }),
     ("legacy format", |dir| set(dir, "core-1.", &[3, 11], 0)),
     ("seccomp filter chain refers to", |dir| set(dir, "seccomp", &[1, 2], 0)),
@@ -150,22 +144,20 @@ const FORGERIES: &[Forgery] = &[
         fs::write(dir.join("fifo-data.img"), image).expect("write");
     }),
     ("mount at \"/tmp\" is not configured", |dir| {
-        edit_mount(dir, "/sys", |mount| mount.set_bytes(7, ["/tmp"]))
+        edit_mount(dir, "/sys", |mount| mount.set(7, [b"/tmp".as_slice()]))
     }),
     ("\"/proc/sys\" lacks a required flag", |dir| {
-        edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(5, [0]))
+        edit_mount(dir, "/proc/sys", |mount| mount.set(5, [0_u32]))
     }),
-    ("\"/\" lacks a required flag", |dir| edit_mount(dir, "/", |mount| mount.set_numbers(5, [0]))),
-    ("\"/proc\" has options", |dir| {
-        edit_mount(dir, "/proc", |mount| mount.set_numbers(17, [4096]))
-    }),
+    ("\"/\" lacks a required flag", |dir| edit_mount(dir, "/", |mount| mount.set(5, [0_u32]))),
+    ("\"/proc\" has options", |dir| edit_mount(dir, "/proc", |mount| mount.set(17, [4096_u32]))),
     ("\"/dev/mqueue\" does not match the one", |dir| {
-        edit_mount(dir, "/dev/mqueue", |mount| mount.set_numbers(1, [1]))
+        edit_mount(dir, "/dev/mqueue", |mount| mount.set(1, [1_u32]))
     }),
     ("\"/dev/shm\" does not match the one", |dir| {
-        edit_mount(dir, "/dev/shm", |mount| mount.set_bytes(18, ["mount-dev"]))
+        edit_mount(dir, "/dev/shm", |mount| mount.set(18, [b"mount-dev".as_slice()]))
     }),
-    ("wrong parent", |dir| edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(4, [1]))),
+    ("wrong parent", |dir| edit_mount(dir, "/proc/sys", |mount| mount.set(4, [1_u32]))),
     ("symlink", |dir| rename_files(dir, "/proc/self/fd/60")),
     ("root privileges", |dir| rename_files(dir, "/proc/1/mem")),
     ("not a normalized absolute path", |dir| rename_files(dir, "/../etc")),
@@ -236,7 +228,7 @@ fn rejects_forged_images_before_criu_runs() {
     }
 
     // CRIU would fail if it saw this controller, which has no name.
-    edit(&images, "cgroup", &[], |cgroups| cgroups.set_bytes(2, [""]));
+    edit(&images, "cgroup", &[], |cgroups| cgroups.set(2, [b"".as_slice()]));
     resume(&b, &first, &b.script("count-0@2", COUNTER), &checkpoint);
 }
 

@@ -1,17 +1,17 @@
 //! Validates the open and mapped files in the CRIU images. CRIU opens them before the processes
 //! have their seccomp filter and while they still have all capabilities in their user namespace.
-//! Field numbers come from CRIU's `fdinfo.proto` and its imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use dray_criu::files::{
-    ENTRY_KIND, ENTRY_REGULAR, ID, KIND_REGULAR, REGULAR_IS_EXTERNAL, REGULAR_NAME,
-};
 use dray_criu::memfds::INHERIT_KEY_PREFIX;
-use dray_criu::wire::{MalformedMessage, RawMessage};
+use dray_criu::messages::{
+    FileEntry, GhostFile, InetSocket, Inotify, RegularFile, Remap, UnixSocket, file_kind,
+    remap_kind,
+};
+use dray_criu::wire::MalformedMessage;
 
 use super::images::ImageDir;
 use super::paths::{FinalSymlink, MountTree};
@@ -19,38 +19,21 @@ use super::processes::NET_RAW;
 use super::{ImageValidationError, RestoreSecurityContext, require};
 use crate::manifest::SHARED_PIDS_KEY;
 
-const ENTRY_INET: u32 = 4;
-const ENTRY_INOTIFY: u32 = 13;
-const ENTRY_UNIX: u32 = 16;
-const ENTRY_MEMFD: u32 = 20;
+/// The kinds of open file that a restore allows without further checks. Excludes fanotify, tun, BPF
+/// maps and plugin files.
+const OTHER_KINDS: [u32; 10] = [
+    file_kind::PIPE,
+    file_kind::FIFO,
+    file_kind::EVENTFD,
+    file_kind::EPOLL,
+    file_kind::SIGNALFD,
+    file_kind::TERMINAL,
+    file_kind::NETLINK_SOCKET,
+    file_kind::NAMESPACE,
+    file_kind::TIMERFD,
+    file_kind::PIDFD,
+];
 
-const KIND_INET: u32 = 4;
-const KIND_UNIX: u32 = 5;
-const KIND_INOTIFY: u32 = 8;
-const KIND_PACKET: u32 = 10;
-const KIND_MEMFD: u32 = 18;
-/// CRIU's type codes for the other kinds of open file that a restore allows: pipe, FIFO, eventfd,
-/// epoll, signalfd, terminal, netlink socket, namespace, timerfd and pidfd. Excludes fanotify, tun,
-/// BPF maps and plugin files.
-const OTHER_KINDS: [u32; 10] = [2, 3, 6, 7, 9, 11, 13, 14, 17, 20];
-
-const REGULAR_MOUNT: u32 = 7;
-const INET_TYPE: u32 = 4;
-const UNIX_NAME: u32 = 11;
-const UNIX_DIRECTORY: u32 = 14;
-const INOTIFY_WATCHES: u32 = 5;
-const WATCH_HANDLE: u32 = 7;
-const HANDLE_PATH: u32 = 4;
-
-const DELETED_FILE: u32 = 1;
-const DELETED_REMAP_ID: u32 = 2;
-const DELETED_KIND: u32 = 3;
-/// CRIU's remap type for a deleted open file that is restored from another hard link to it.
-const LINKED: u32 = 0;
-/// CRIU's remap type for a deleted open file that is recreated from a copy in the CRIU images (a
-/// ghost file).
-const GHOST: u32 = 1;
-const GHOST_MODE: u32 = 3;
 /// Number of bytes to read from CRIU's copy of a deleted file (a ghost file image): enough for its
 /// metadata, which precedes the file contents.
 const GHOST_HEADER_BYTES: u64 = 8 << 10;
@@ -73,19 +56,22 @@ pub(super) fn check(
     let mut memfds = Vec::new();
     let may_be_raw = security.capabilities & u64::from(NET_RAW) != 0;
     for file in images.read("files")?.entries() {
-        let file = file?;
-        match file.number(ENTRY_KIND)? {
-            KIND_REGULAR => add_named_file(&mut named, &file.message(ENTRY_REGULAR)?)?,
-            KIND_MEMFD => memfds.push(file.message(ENTRY_MEMFD)?.number(ID)?),
-            KIND_INET if !is_raw(&file.message(ENTRY_INET)?)? => {}
-            KIND_INET | KIND_PACKET => {
+        let file: FileEntry<'_> = file?;
+        match file.kind()? {
+            file_kind::REGULAR => add_named_file(&mut named, &file.regular()?)?,
+            file_kind::MEMFD => {
+                let memfd = file.memfd()?.ok_or(MalformedMessage::Incomplete)?;
+                memfds.push(memfd.id()?);
+            }
+            file_kind::INET_SOCKET if !is_raw(&file.inet_socket()?)? => {}
+            file_kind::INET_SOCKET | file_kind::PACKET_SOCKET => {
                 require!(
                     may_be_raw,
                     "a process has a raw socket, but the container lacks the NET_RAW capability"
                 )
             }
-            KIND_UNIX => sockets.extend(bound_path(&file.message(ENTRY_UNIX)?)?),
-            KIND_INOTIFY => check_watches(&file.message(ENTRY_INOTIFY)?, tree)?,
+            file_kind::UNIX_SOCKET => sockets.extend(bound_path(&file.unix_socket()?)?),
+            file_kind::INOTIFY => check_watches(&file.inotify()?, tree)?,
             kind => require!(
                 OTHER_KINDS.contains(&kind),
                 "a process has an open file of CRIU type {kind}, which is not allowed in \
@@ -117,26 +103,24 @@ pub(super) fn check(
 
 fn add_named_file(
     named: &mut BTreeMap<u32, NamedFile>,
-    file: &RawMessage<'_>,
+    file: &RegularFile<'_>,
 ) -> Result<(), ImageValidationError> {
-    let path = file.path(REGULAR_NAME)?.to_owned();
+    let path = file.path()?.to_owned();
     // CRIU matches each path, minus its first character, against the keys of its inherited
     // descriptors.
     let key = path.as_os_str().as_encoded_bytes().get(1..).unwrap_or_default();
     let is_key =
         key == SHARED_PIDS_KEY.as_bytes() || key.starts_with(INHERIT_KEY_PREFIX.as_bytes());
     require!(
-        !is_key && file.number(REGULAR_IS_EXTERNAL)? == 0,
+        !is_key && file.is_external()? == 0,
         "{path:?} refers to a file descriptor inherited from the node"
     );
 
     // Ignore `O_NOFOLLOW` in the file's flags: CRIU opens mapped files with different flags.
     let final_symlink = FinalSymlink::Followed;
-    // The lowest bit of a `sint32` is its sign.
-    let mount = Some(file.number(REGULAR_MOUNT)?)
-        .filter(|number| file.has(REGULAR_MOUNT) && number % 2 == 0);
+    let mount = file.zigzag_mount_id()?.filter(|number| number % 2 == 0);
     let before = named.insert(
-        file.number(ID)?,
+        file.id()?,
         NamedFile { path, final_symlink, mount: mount.map(|number| number / 2) },
     );
     require!(before.is_none(), "duplicate file ID in files.img");
@@ -145,31 +129,29 @@ fn add_named_file(
 }
 
 /// Returns the path to which a Unix socket is bound, or `None` for an unnamed or abstract socket.
-fn bound_path(socket: &RawMessage<'_>) -> Result<Option<PathBuf>, MalformedMessage> {
-    let name =
-        socket.bytes(UNIX_NAME)?.split(|byte| *byte == 0).next().filter(|name| !name.is_empty());
-    let dir = if socket.has(UNIX_DIRECTORY) { socket.path(UNIX_DIRECTORY)? } else { Path::new("") };
+fn bound_path(socket: &UnixSocket<'_>) -> Result<Option<PathBuf>, MalformedMessage> {
+    let name = socket.name()?.split(|byte| *byte == 0).next().filter(|name| !name.is_empty());
+    let dir = socket.directory()?.unwrap_or(Path::new(""));
     Ok(name.map(|name| Path::new("/").join(dir).join(OsStr::from_bytes(name))))
 }
 
-fn is_raw(socket: &RawMessage<'_>) -> Result<bool, MalformedMessage> {
-    Ok(![libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&socket.number(INET_TYPE)?.cast_signed()))
+fn is_raw(socket: &InetSocket<'_>) -> Result<bool, MalformedMessage> {
+    Ok(![libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&socket.socket_type()?.cast_signed()))
 }
 
 /// Requires a valid path for every inotify watch. Without one, CRIU opens the file by handle as
 /// root, which can reach any file on the disk.
-fn check_watches(inotify: &RawMessage<'_>, tree: &MountTree) -> Result<(), ImageValidationError> {
-    for watch in inotify.messages(INOTIFY_WATCHES) {
-        let watch = watch?;
-        let handle = watch.message(WATCH_HANDLE)?;
-        require!(
-            handle.has(HANDLE_PATH),
-            "an inotify watch refers to a file that has no path in the container"
-        );
+fn check_watches(inotify: &Inotify<'_>, tree: &MountTree) -> Result<(), ImageValidationError> {
+    for watch in inotify.watches() {
+        let handle = watch?.handle()?;
+        let Some(path) = handle.path()? else {
+            let reason = "an inotify watch refers to a file that has no path in the container";
+            return Err(ImageValidationError::Forbidden(reason.to_owned()));
+        };
 
         // CRIU writes this path with or without a leading slash. For a watched symlink, it opens
         // the symlink itself.
-        let path: PathBuf = Path::new("/").join(handle.path(HANDLE_PATH)?).components().collect();
+        let path: PathBuf = Path::new("/").join(path).components().collect();
         tree.check(&path, FinalSymlink::NotFollowed)?;
     }
 
@@ -182,18 +164,20 @@ fn check_watches(inotify: &RawMessage<'_>, tree: &MountTree) -> Result<(), Image
 /// through it.
 fn check_deleted(
     images: &ImageDir<'_>,
-    entry: &RawMessage<'_>,
+    entry: &Remap<'_>,
     named: &mut BTreeMap<u32, NamedFile>,
     tree: &MountTree,
 ) -> Result<(), ImageValidationError> {
-    let id = entry.number(DELETED_FILE)?;
-    let remap_id = entry.number(DELETED_REMAP_ID)?;
-    let get = |id| named.get(&id).ok_or(MalformedMessage::Field(DELETED_FILE));
+    let id = entry.file_id()?;
+    let remap_id = entry.stand_in()?;
+    let get = |id| named.get(&id).ok_or(MalformedMessage::Incomplete);
     let NamedFile { path, mount, .. } = get(id)?;
 
-    let found = match entry.number(DELETED_KIND)? {
-        LINKED => tree.check(&get(remap_id)?.path, FinalSymlink::Followed)?,
-        GHOST => check_ghost(images, remap_id, path).and_then(|end| tree.check(path, end))?,
+    let found = match entry.kind()? {
+        remap_kind::LINKED => tree.check(&get(remap_id)?.path, FinalSymlink::Followed)?,
+        remap_kind::GHOST => {
+            check_ghost(images, remap_id, path).and_then(|end| tree.check(path, end))?
+        }
         _procfs_remap => return Ok(()),
     };
     let is_there =
@@ -214,7 +198,7 @@ fn check_ghost(
     path: &Path,
 ) -> Result<FinalSymlink, ImageValidationError> {
     let image = images.read_prefix(&format!("ghost-file-{number:x}"), GHOST_HEADER_BYTES)?;
-    let kind = image.first()?.number(GHOST_MODE)? & libc::S_IFMT;
+    let kind = image.first::<GhostFile>()?.mode()? & libc::S_IFMT;
     let is_harmless = ![libc::S_IFLNK, libc::S_IFCHR, libc::S_IFBLK].contains(&kind);
     require!(is_harmless, "deleted file {path:?} must not be a symlink or a device");
     Ok(if kind == libc::S_IFDIR { FinalSymlink::Followed } else { FinalSymlink::NotFollowed })

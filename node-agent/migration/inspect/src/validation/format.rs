@@ -7,18 +7,13 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
+use dray_criu::messages::{
+    GhostChunk, GhostFile, MessageQueue, QueuedData, SemaphoreSet, SharedMemory,
+};
+use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, Message, RawMessage};
 
 use super::schema::{self, Schema};
 use super::{ImageValidationError, failed, require};
-
-// The fields that say how much follows an entry.
-const QUEUED_BYTES: u32 = 2;
-const GHOST_HAS_CHUNKS: u32 = 9;
-const CHUNK_BYTES: u32 = 1;
-const SEMAPHORE_COUNT: u32 = 2;
-const QUEUE_MESSAGE_COUNT: u32 = 3;
-const SEGMENT_IS_IN_PAGEMAP: u32 = 3;
 
 /// CRIU pads System V messages and semaphore values to a multiple of this size.
 const IPC_ALIGNMENT_BYTES: u64 = 8;
@@ -104,7 +99,8 @@ pub(super) fn check_image(
         Layout::Entries(schema) => while image.check_next(schema)? {},
         Layout::Queues(schema) => {
             while image.check_next(schema)? {
-                image.skip(image.number(QUEUED_BYTES)?)?;
+                let bytes = image.last::<QueuedData>()?.bytes()?;
+                image.skip(bytes.into())?;
             }
         }
         Layout::Pagemap => {
@@ -117,14 +113,14 @@ pub(super) fn check_image(
         Layout::GhostFile => check_ghost_file(&mut image)?,
         Layout::Semaphores => {
             while image.check_next(&schema::IPC_SEM)? {
-                let bytes = 2 * image.number(SEMAPHORE_COUNT)?;
+                let bytes = 2 * u64::from(image.last::<SemaphoreSet>()?.count()?);
                 image.skip(bytes.next_multiple_of(IPC_ALIGNMENT_BYTES))?;
             }
         }
         Layout::MessageQueues => check_message_queues(&mut image)?,
         Layout::SharedMemory => {
             while image.check_next(&schema::IPC_SHM)? {
-                let is_in_pagemap = image.number(SEGMENT_IS_IN_PAGEMAP)? != 0;
+                let is_in_pagemap = image.last::<SharedMemory>()?.is_in_pagemap()? != 0;
                 require!(
                     is_in_pagemap,
                     "a shared memory segment is in an unsupported legacy format"
@@ -137,9 +133,9 @@ pub(super) fn check_image(
 }
 
 fn check_ghost_file(image: &mut EntryReader<'_>) -> Result<(), ImageValidationError> {
-    if image.check_next(&schema::GHOST_FILE)? && image.number(GHOST_HAS_CHUNKS)? != 0 {
+    if image.check_next(&schema::GHOST_FILE)? && image.last::<GhostFile>()?.has_chunks()? != 0 {
         while image.check_next(&schema::GHOST_CHUNK)? {
-            let bytes = RawMessage::parse(&image.entry)?.long(CHUNK_BYTES)?;
+            let bytes = image.last::<GhostChunk>()?.bytes()?;
             image.skip(bytes)?;
         }
     }
@@ -149,12 +145,14 @@ fn check_ghost_file(image: &mut EntryReader<'_>) -> Result<(), ImageValidationEr
 
 fn check_message_queues(image: &mut EntryReader<'_>) -> Result<(), ImageValidationError> {
     while image.check_next(&schema::IPC_MSG_QUEUE)? {
-        for _message in 0..image.number(QUEUE_MESSAGE_COUNT)? {
+        let count = image.last::<MessageQueue>()?.count()?;
+        for _message in 0..count {
             require!(
                 image.check_next(&schema::IPC_MSG)?,
                 "a message queue lacks some of its messages"
             );
-            image.skip(image.number(QUEUED_BYTES)?.next_multiple_of(IPC_ALIGNMENT_BYTES))?;
+            let bytes = image.last::<QueuedData>()?.bytes()?;
+            image.skip(u64::from(bytes).next_multiple_of(IPC_ALIGNMENT_BYTES))?;
         }
     }
 
@@ -195,9 +193,9 @@ impl EntryReader<'_> {
         }
     }
 
-    /// Returns a 32-bit field of the entry that was read last.
-    fn number(&self, field: u32) -> Result<u64, MalformedMessage> {
-        RawMessage::parse(&self.entry)?.number(field).map(u64::from)
+    /// Parses the entry that was read last.
+    fn last<'e, M: Message<'e>>(&'e self) -> Result<M, MalformedMessage> {
+        RawMessage::parse(&self.entry).map(M::from_raw)
     }
 
     fn skip(&mut self, bytes: u64) -> Result<(), ImageValidationError> {

@@ -6,7 +6,9 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
+use dray_criu::image_file::{INVENTORY_MAGIC_BYTES, MAGIC_BYTES};
+use dray_criu::messages::{CgroupSet, Cgroups};
+use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, Message};
 
 use super::format::{self, Layout};
 use super::{AddedRestriction, ImageValidationError, failed, require};
@@ -104,10 +106,10 @@ impl<'a> ImageDir<'a> {
 
     /// Rewrites a CRIU image file with new entries and records the security restrictions that this
     /// adds.
-    pub(super) fn rewrite(
+    pub(super) fn rewrite<'i>(
         &mut self,
         image: &Image,
-        entries: &[RawMessage<'_>],
+        entries: &[impl Message<'i>],
         reasons: impl IntoIterator<Item = AddedRestriction>,
     ) -> Result<(), ImageValidationError> {
         self.added_restrictions.extend(reasons);
@@ -129,14 +131,16 @@ impl<'a> ImageDir<'a> {
 }
 
 impl Image {
-    pub(super) fn entries(&self) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
+    pub(super) fn entries<'i, M: Message<'i>>(
+        &'i self,
+    ) -> impl Iterator<Item = Result<M, MalformedMessage>> {
         wire::entries(self.split().1)
     }
 
     /// Returns the first protobuf entry of the CRIU image file. For most image types, it is the
     /// only one that CRIU reads.
-    pub(super) fn first(&self) -> Result<RawMessage<'_>, MalformedMessage> {
-        self.entries().next().ok_or(MalformedMessage::Corrupt)?
+    pub(super) fn first<'i, M: Message<'i>>(&'i self) -> Result<M, MalformedMessage> {
+        wire::first_entry(self.split().1)
     }
 
     /// Splits the CRIU image file into its magic numbers, which CRIU checks, and its body.
@@ -146,24 +150,20 @@ impl Image {
 }
 
 fn magic_bytes(name: &str) -> usize {
-    if name == "inventory" { 4 } else { 8 }
+    if name == "inventory" { INVENTORY_MAGIC_BYTES } else { MAGIC_BYTES }
 }
 
-/// Strips an entry of CRIU's cgroup image (`cgroup.proto`) down to the cgroup set IDs, which
-/// threads refer to.
-fn only_set_ids(cgroups: &RawMessage<'_>) -> Result<RawMessage<'static>, MalformedMessage> {
-    const SETS: u32 = 1;
-    const SET_NUMBER: u32 = 1;
-
+/// Strips an entry of CRIU's cgroup image down to the cgroup set IDs, which threads refer to.
+fn only_set_ids(cgroups: &Cgroups<'_>) -> Result<Cgroups<'static>, MalformedMessage> {
     let mut sets = Vec::new();
-    let mut emptied = RawMessage::default();
-    for set in cgroups.messages(SETS) {
-        let mut empty = RawMessage::default();
-        empty.set_numbers(SET_NUMBER, [set?.number(SET_NUMBER)?]);
-        sets.push(empty.encode());
+    for set in cgroups.sets() {
+        let mut empty = CgroupSet::default();
+        empty.set_id(set?.id()?);
+        sets.push(empty);
     }
 
-    emptied.set_bytes(SETS, sets);
+    let mut emptied = Cgroups::default();
+    emptied.set_sets(sets);
     Ok(emptied)
 }
 

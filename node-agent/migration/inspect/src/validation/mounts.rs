@@ -1,11 +1,12 @@
 //! Validates that the CRIU images contain only the mounts that this node gives the container, at
-//! the right mount points and with the required flags. Field numbers come from CRIU's `mnt.proto`.
+//! the right mount points and with the required flags.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use dray_criu::wire::{MalformedMessage, RawMessage};
+use dray_criu::messages::Mount;
+use dray_criu::wire::MalformedMessage;
 use rustix::fs::{Mode, OFlags, fstatvfs, open};
 
 use super::images::ImageDir;
@@ -15,19 +16,6 @@ use super::{
 };
 use crate::manifest::mount_key;
 use crate::spec::RestoreSpec;
-
-const KIND: u32 = 1;
-const ID: u32 = 2;
-const DEVICE: u32 = 3;
-const PARENT: u32 = 4;
-const FLAGS: u32 = 5;
-const ROOT: u32 = 6;
-const POINT: u32 = 7;
-const SUPERBLOCK_FLAGS: u32 = 17;
-const KEY: u32 = 18;
-/// The protobuf fields of a CRIU mount entry that must be zero: propagation, plugins, the legacy
-/// external key, and the deleted-source flag.
-const ZERO_FIELDS: [u32; 6] = [10, 11, 12, 13, 15, 16];
 
 /// CRIU's type codes for the kernel filesystems of which it may mount a fresh instance.
 const KERNEL_KINDS: [(&str, u32); 4] = [("proc", 1), ("sysfs", 2), ("devpts", 6), ("mqueue", 14)];
@@ -53,7 +41,7 @@ const ALLOWED_FLAGS: u64 = RESTRICTIONS
     | libc::MS_NOSYMFOLLOW;
 
 /// The mount entries of the CRIU images, keyed by mount point. Parents sort before their submounts.
-type MountTable<'a> = BTreeMap<PathBuf, RawMessage<'a>>;
+type MountTable<'a> = BTreeMap<PathBuf, Mount<'a>>;
 
 /// Validates the mounts in the CRIU images, adds missing masked and read-only paths, and returns
 /// the container's mount tree.
@@ -66,8 +54,8 @@ pub(super) fn validate(
     let image = images.read(&format!("mountpoints-{namespace}"))?;
     let mut table = MountTable::new();
     for entry in image.entries() {
-        let entry = entry?;
-        let point = entry.path(POINT)?.to_owned();
+        let entry: Mount<'_> = entry?;
+        let point = entry.point()?.to_owned();
         let is_known = source(spec, &point).is_some()
             || security.kernel_mounts.contains_key(&point)
             || security.read_only_paths.contains(&point);
@@ -83,8 +71,8 @@ pub(super) fn validate(
     for (point, entry) in &table {
         let content = check_mount(&table, spec, security, point)?;
         tree.mount(
-            MountEntry { id: entry.number(ID)?, point: point.clone(), content },
-            entry.number(PARENT)?,
+            MountEntry { id: entry.id()?, point: point.clone(), content },
+            entry.parent_id()?,
         )?;
     }
 
@@ -110,21 +98,21 @@ fn add_protective_mounts(
 
         let (parent, within) = parent(table, point)?;
         let mut cover = parent.clone();
-        let mut flags = parent.long(FLAGS)? | libc::MS_RDONLY;
-        cover.set_bytes(ROOT, [within.as_os_str().as_encoded_bytes()]);
+        let mut flags = parent.flags()? | libc::MS_RDONLY;
+        cover.set_root(&within);
 
         if let Some(source) = source(spec, point) {
             flags = open_source(source)?.1;
-            cover.set_bytes(KEY, [mount_key(point)]);
-            cover.set_bytes(ROOT, ["/"]);
-            cover.set_numbers(KIND, [TMPFS]);
-            cover.set_numbers(DEVICE, unused_number(table, DEVICE));
+            cover.set_external_key(Some(mount_key(point).as_bytes()));
+            cover.set_root(Path::new("/"));
+            cover.set_kind(TMPFS);
+            cover.set_device(unused_number(table, Mount::device)?);
         }
 
-        cover.set_numbers(FLAGS, u32::try_from(flags));
-        cover.set_numbers(ID, unused_number(table, ID));
-        cover.set_numbers(PARENT, [parent.number(ID)?]);
-        cover.set_bytes(POINT, [point.as_os_str().as_encoded_bytes()]);
+        cover.set_flags(flags);
+        cover.set_id(unused_number(table, Mount::id)?);
+        cover.set_parent_id(parent.id()?);
+        cover.set_point(point);
         table.insert(point.clone(), cover);
 
         added.push(AddedRestriction::MaskedOrReadOnly(point.clone()));
@@ -134,12 +122,16 @@ fn add_protective_mounts(
 }
 
 /// Returns a number that no mount uses in `field` or as its parent ID.
-fn unused_number(table: &MountTable<'_>, field: u32) -> Option<u32> {
-    (1..u32::MAX).find(|number| {
-        table
-            .values()
-            .all(|entry| ![entry.number(field), entry.number(PARENT)].contains(&Ok(*number)))
-    })
+fn unused_number<'a>(
+    table: &MountTable<'a>,
+    field: fn(&Mount<'a>) -> Result<u32, MalformedMessage>,
+) -> Result<u32, MalformedMessage> {
+    let mut used = BTreeSet::new();
+    for entry in table.values() {
+        used.extend(field(entry));
+        used.extend(entry.parent_id());
+    }
+    (1..u32::MAX).find(|number| !used.contains(number)).ok_or(MalformedMessage::Corrupt)
 }
 
 fn check_mount(
@@ -149,27 +141,22 @@ fn check_mount(
     point: &Path,
 ) -> Result<MountContent, ImageValidationError> {
     let entry = &table[point];
-    let flags = entry.long(FLAGS)? & !libc::MS_PRIVATE;
-    let is_plain = (flags | entry.long(SUPERBLOCK_FLAGS)?) & !ALLOWED_FLAGS == 0
-        && entry.has(SUPERBLOCK_FLAGS)
-        && ZERO_FIELDS.iter().all(|field| entry.number(*field) == Ok(0))
-        && !FORBIDDEN_KINDS.contains(&entry.number(KIND)?);
-    require!(is_plain, "the mount at {point:?} has options that are not allowed in containers");
+    require!(
+        is_plain(entry)?,
+        "the mount at {point:?} has options that are not allowed in containers"
+    );
 
+    let key = entry.external_key()?;
     let (is_ours, content, restrictions) =
         match (source(spec, point), security.kernel_mounts.get(point)) {
             (Some(source), _) if point == "/" => {
                 let (root, restrictions) = open_source(source)?;
                 let read_only = if security.read_only_root { libc::MS_RDONLY } else { 0 };
-                (!entry.has(KEY), MountContent::Files(root), restrictions | read_only)
+                (key.is_none(), MountContent::Files(root), restrictions | read_only)
             }
             (Some(source), _) => {
                 let (root, restrictions) = open_source(source)?;
-                (
-                    entry.bytes(KEY) == Ok(mount_key(point).as_bytes()),
-                    MountContent::Files(root),
-                    restrictions,
-                )
+                (key == Some(mount_key(point).as_bytes()), MountContent::Files(root), restrictions)
             }
             (None, Some(wanted)) => {
                 (is_fresh_instance(table, point, wanted)?, MountContent::Kernel, wanted.attributes)
@@ -180,11 +167,29 @@ fn check_mount(
         };
     require!(is_ours, "the mount at {point:?} does not match the one configured on this node");
     require!(
-        restrictions & RESTRICTIONS & !flags == 0,
+        restrictions & RESTRICTIONS & !entry.flags()? == 0,
         "the mount at {point:?} lacks a required flag (ro, nosuid, nodev or noexec)"
     );
 
     Ok(content)
+}
+
+/// Returns whether a mount has only allowed flags, and CRIU does nothing for it but mount it.
+fn is_plain(entry: &Mount<'_>) -> Result<bool, MalformedMessage> {
+    let flags = entry.flags()? & !libc::MS_PRIVATE;
+    let Some(superblock_flags) = entry.superblock_flags()? else { return Ok(false) };
+    let features = [
+        entry.peer_group()?,
+        entry.master_group()?,
+        entry.uses_plugin()?,
+        entry.legacy_is_external()?,
+        entry.has_internal_sharing()?,
+        entry.is_source_deleted()?,
+    ];
+
+    Ok((flags | superblock_flags) & !ALLOWED_FLAGS == 0
+        && features == [0; 6]
+        && !FORBIDDEN_KINDS.contains(&entry.kind()?))
 }
 
 /// Returns whether CRIU will mount a fresh instance of the `wanted` filesystem. If a mount
@@ -195,25 +200,24 @@ fn is_fresh_instance(
     wanted: &KernelMount,
 ) -> Result<bool, MalformedMessage> {
     let entry = &table[point];
-    let device = entry.number(DEVICE)?;
-    let mut same_device = table
-        .iter()
-        .filter(|(_, other)| other.number(DEVICE).ok().is_none_or(|other| other == device));
-    Ok(KERNEL_KINDS.contains(&(&wanted.kind, entry.number(KIND)?))
-        && entry.bytes(ROOT)? == b"/"
-        && same_device.all(|(at, other)| at.starts_with(point) && !other.has(KEY)))
+    let device = entry.device()?;
+    let mut same_device =
+        table.iter().filter(|(_, other)| other.device().ok().is_none_or(|other| other == device));
+    Ok(KERNEL_KINDS.contains(&(&wanted.kind, entry.kind()?))
+        && entry.root()?.as_os_str() == "/"
+        && same_device.all(|(at, other)| at.starts_with(point) && other.external_key() == Ok(None)))
 }
 
 /// Returns whether the mount at `point` is a bind mount of that same path in its parent mount.
 fn is_bound_to_itself(table: &MountTable<'_>, point: &Path) -> Result<bool, MalformedMessage> {
     let entry = &table[point];
     let (parent, within) = parent(table, point)?;
-    let kind = parent.number(KIND)?;
-    Ok(!entry.has(KEY)
-        && !parent.has(KEY)
-        && parent.path(POINT)? != "/"
-        && (entry.number(KIND)?, entry.number(DEVICE)?) == (kind, parent.number(DEVICE)?)
-        && entry.path(ROOT)? == within)
+    let kind = parent.kind()?;
+    Ok(entry.external_key()?.is_none()
+        && parent.external_key()?.is_none()
+        && parent.point()? != "/"
+        && (entry.kind()?, entry.device()?) == (kind, parent.device()?)
+        && entry.root()? == within)
 }
 
 /// Returns the nearest ancestor mount of `point`, and the path of `point` within that mount's
@@ -221,13 +225,13 @@ fn is_bound_to_itself(table: &MountTable<'_>, point: &Path) -> Result<bool, Malf
 fn parent<'t, 'a>(
     table: &'t MountTable<'a>,
     point: &Path,
-) -> Result<(&'t RawMessage<'a>, PathBuf), MalformedMessage> {
+) -> Result<(&'t Mount<'a>, PathBuf), MalformedMessage> {
     let found = point
         .ancestors()
         .skip(1)
         .find_map(|above| table.get(above).zip(point.strip_prefix(above).ok()));
-    let (parent, rest) = found.ok_or(MalformedMessage::Field(POINT))?;
-    Ok((parent, parent.path(ROOT)?.join(rest)))
+    let (parent, rest) = found.ok_or(MalformedMessage::Incomplete)?;
+    Ok((parent, parent.root()?.join(rest)))
 }
 
 /// Returns the host source path for a mount point in the container.

@@ -3,47 +3,71 @@
 //!
 //! The CRIU images give each namespace an ID, and `inventory.img` holds the IDs of the dumping
 //! CRIU's own namespaces. If the container's init has the same ID as CRIU for a namespace, it stays
-//! in the restoring CRIU's namespace, which is the host's. Field numbers come from CRIU's
-//! `inventory.proto`, `core.proto` and `userns.proto`.
+//! in the restoring CRIU's namespace, which is the host's.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use dray_criu::SharedNamespaces;
-use dray_criu::wire::{MalformedMessage, RawMessage};
+use dray_criu::messages::{IdExtent, Inventory, NamespaceIds, UserNamespace};
+use dray_criu::wire::MalformedMessage;
 
 use super::images::ImageDir;
 use super::processes::DumpedProcess;
 use super::{ImageValidationError, require};
 
-const INVENTORY_VERSION: u32 = 1;
-const INVENTORY_IDS: u32 = 3;
-const INVENTORY_NAMES_BY_ID: u32 = 4;
-const INVENTORY_NETWORK_LOCK: u32 = 11;
-const INVENTORY_PLUGINS: u32 = 12;
+/// The only version of CRIU's image format that validation can read.
+const IMAGE_VERSION: u32 = 2;
+/// CRIU's code for not locking the network.
+const NETWORK_LOCK_SKIP: u32 = 2;
 
-/// Required field values in CRIU's `inventory.img`, as (field number, value). Other values would
-/// make CRIU read different bytes or image files than were validated, or run iptables.
-const REQUIRED_INVENTORY: [(u32, u32); 3] =
-    [(INVENTORY_VERSION, 2), (INVENTORY_NAMES_BY_ID, 1), (INVENTORY_NETWORK_LOCK, 2)];
+/// The namespaces that are validated in the CRIU images. The cgroup namespace is omitted: the
+/// container inherits the one that its shim created for CRIU.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Namespace {
+    Pid,
+    Network,
+    Ipc,
+    Uts,
+    Mount,
+    User,
+    Time,
+}
 
-const PID: u32 = 5;
-const NETWORK: u32 = 6;
-const MOUNT: u32 = 9;
-const USER: u32 = 10;
-/// Protobuf field numbers and names of the namespaces that are validated in the CRIU images. The
-/// cgroup namespace is omitted: the container inherits the one that its shim created for CRIU.
-const NAMESPACES: [(u32, &str); 7] = [
-    (PID, "pid"),
-    (NETWORK, "network"),
-    (7, "IPC"),
-    (8, "UTS"),
-    (MOUNT, "mount"),
-    (USER, "user"),
-    (12, "time"),
-];
+impl Namespace {
+    const ALL: [Self; 7] =
+        [Self::Pid, Self::Network, Self::Ipc, Self::Uts, Self::Mount, Self::User, Self::Time];
 
-/// Protobuf field numbers of the UID map and the GID map in CRIU's `userns.proto`.
-const ID_MAPS: [u32; 2] = [1, 2];
+    fn id(self, ids: &NamespaceIds<'_>) -> Result<Option<u32>, MalformedMessage> {
+        match self {
+            Self::Pid => ids.pid(),
+            Self::Network => ids.network(),
+            Self::Ipc => ids.ipc(),
+            Self::Uts => ids.uts(),
+            Self::Mount => ids.mount(),
+            Self::User => ids.user(),
+            Self::Time => ids.time(),
+        }
+    }
+
+    fn required_id(self, ids: &NamespaceIds<'_>) -> Result<u32, MalformedMessage> {
+        self.id(ids)?.ok_or(MalformedMessage::Incomplete)
+    }
+}
+
+impl fmt::Display for Namespace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Pid => "pid",
+            Self::Network => "network",
+            Self::Ipc => "IPC",
+            Self::Uts => "UTS",
+            Self::Mount => "mount",
+            Self::User => "user",
+            Self::Time => "time",
+        })
+    }
+}
 
 /// Validates the namespaces of all processes in the CRIU images and returns the ID of the mount
 /// namespace.
@@ -56,15 +80,15 @@ pub(super) fn validate(
     let (first, others) = processes.split_first().ok_or(MalformedMessage::Corrupt)?;
     let inventory = images.read("inventory")?;
     let own = images.read(&format!("ids-{}", first.pid))?;
-    let inventory = inventory.first()?;
-    let own = own.first()?;
+    let inventory: Inventory<'_> = inventory.first()?;
+    let own: NamespaceIds<'_> = own.first()?;
     check_inventory(&inventory)?;
-    check_own_namespaces(&own, &inventory.message(INVENTORY_IDS)?, shares)?;
+    check_own_namespaces(&own, &inventory.criu_namespaces()?, shares)?;
 
     // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns`
     // image for it.
     let shares_pids = shares == Some(SharedNamespaces::Processes);
-    let enters = images.has(&format!("pidns-{}", own.number(PID)?));
+    let enters = images.has(&format!("pidns-{}", Namespace::Pid.required_id(&own)?));
     require!(
         enters == shares_pids && (first.pid != 1) == shares_pids,
         "the PID namespace in the CRIU images does not match the container's \
@@ -75,41 +99,40 @@ pub(super) fn validate(
         check_same(images, process, &own)?;
     }
 
-    check_id_maps(images, own.number(USER)?, ids)?;
-    Ok(own.number(MOUNT)?)
+    check_id_maps(images, Namespace::User.required_id(&own)?, ids)?;
+    Ok(Namespace::Mount.required_id(&own)?)
 }
 
-fn check_inventory(inventory: &RawMessage<'_>) -> Result<(), ImageValidationError> {
-    for (field, value) in REQUIRED_INVENTORY {
-        require!(
-            inventory.number(field)? == value,
-            "the checkpoint was dumped with CRIU options that Dray does not use"
-        );
-    }
+fn check_inventory(inventory: &Inventory<'_>) -> Result<(), ImageValidationError> {
+    // Other values would make CRIU read different bytes or image files than were validated, or run
+    // iptables.
+    let has_our_options = inventory.version()? == IMAGE_VERSION
+        && inventory.names_images_by_id()? == 1
+        && inventory.network_lock()? == NETWORK_LOCK_SKIP;
+    require!(has_our_options, "the checkpoint was dumped with CRIU options that Dray does not use");
 
-    let has_plugins =
-        inventory.has(INVENTORY_PLUGINS) && !inventory.bytes(INVENTORY_PLUGINS)?.is_empty();
+    let has_plugins = inventory.plugins()?.is_some_and(|plugins| !plugins.is_empty());
     require!(!has_plugins, "the checkpoint requires a CRIU plugin, which is unsupported");
 
     Ok(())
 }
 
 fn check_own_namespaces(
-    own: &RawMessage<'_>,
-    of_criu: &RawMessage<'_>,
+    own: &NamespaceIds<'_>,
+    of_criu: &NamespaceIds<'_>,
     shares: Option<SharedNamespaces>,
 ) -> Result<(), ImageValidationError> {
-    for (field, name) in NAMESPACES {
-        let is_new = own.has(field) && own.number(field)? != of_criu.number(field)?;
-        if field == NETWORK && shares.is_some() {
+    for namespace in Namespace::ALL {
+        let id = namespace.id(own)?;
+        // CRIU reads a missing ID as zero.
+        let criu_id = namespace.id(of_criu)?.unwrap_or(0);
+        if namespace == Namespace::Network && shares.is_some() {
             // The shim joins the process to the task's network namespace when CRIU creates the user
             // namespace (`criu::join`).
-            require!(
-                own.has(field) && !is_new,
-                "the container is not in its task's network namespace"
-            );
+            require!(id == Some(criu_id), "the container is not in its task's network namespace");
         } else {
-            require!(is_new, "the container has no {name} namespace of its own");
+            let is_new = id.is_some_and(|id| id != criu_id);
+            require!(is_new, "the container has no {namespace} namespace of its own");
         }
     }
 
@@ -119,7 +142,7 @@ fn check_own_namespaces(
 fn check_same(
     images: &ImageDir<'_>,
     DumpedProcess { pid, threads }: &DumpedProcess,
-    own: &RawMessage<'_>,
+    own: &NamespaceIds<'_>,
 ) -> Result<(), ImageValidationError> {
     let name = format!("ids-{pid}");
     if threads.is_empty() && !images.has(&name) {
@@ -128,9 +151,9 @@ fn check_same(
 
     let image = images.read(&name)?;
     let ids = image.first()?;
-    for (field, name) in NAMESPACES {
-        let is_same = ids.has(field) && ids.number(field)? == own.number(field)?;
-        require!(is_same, "process {pid} is not in the container's {name} namespace");
+    for namespace in Namespace::ALL {
+        let is_same = namespace.id(&ids)? == Some(namespace.required_id(own)?);
+        require!(is_same, "process {pid} is not in the container's {namespace} namespace");
     }
 
     Ok(())
@@ -142,8 +165,8 @@ fn check_id_maps(
     assigned: &[[u32; 3]],
 ) -> Result<(), ImageValidationError> {
     let image = images.read(&format!("userns-{namespace}"))?;
-    let maps = image.first()?;
-    let found = [extents(&maps, ID_MAPS[0])?, extents(&maps, ID_MAPS[1])?];
+    let maps: UserNamespace<'_> = image.first()?;
+    let found = [extents(maps.uid_map())?, extents(maps.gid_map())?];
     let is_assigned = found.iter().all(|map| map.iter().eq(BTreeSet::from_iter(assigned)));
     require!(
         is_assigned,
@@ -152,8 +175,13 @@ fn check_id_maps(
     Ok(())
 }
 
-fn extents(maps: &RawMessage<'_>, map: u32) -> Result<BTreeSet<[u32; 3]>, MalformedMessage> {
-    let numbers =
-        |extent: RawMessage<'_>| Ok([extent.number(1)?, extent.number(2)?, extent.number(3)?]);
-    maps.messages(map).map(|extent| numbers(extent?)).collect()
+fn extents<'a>(
+    map: impl Iterator<Item = Result<IdExtent<'a>, MalformedMessage>>,
+) -> Result<BTreeSet<[u32; 3]>, MalformedMessage> {
+    let mut extents = BTreeSet::new();
+    for extent in map {
+        let extent = extent?;
+        extents.insert([extent.first()?, extent.first_on_host()?, extent.count()?]);
+    }
+    Ok(extents)
 }

@@ -8,16 +8,12 @@
 //! CRIU's `seccomp.proto` is a single list of all filters. Each entry points to the filter
 //! installed after it.
 
-use dray_criu::wire::{MalformedMessage, RawMessage};
+use dray_criu::messages::{Seccomp, SeccompFilter};
+use dray_criu::wire::MalformedMessage;
 
 use super::images::ImageDir;
 use super::processes::DumpedProcess;
 use super::{AddedRestriction, ImageValidationError, require};
-
-const FILTERS: u32 = 1;
-const FILTER_PROGRAM: u32 = 1;
-const FILTER_NEXT: u32 = 2;
-const FILTER_FLAGS: u32 = 3;
 
 /// `SECCOMP_FILTER_FLAG_TSYNC`: the filter is installed in all threads of the process.
 const FLAG_TSYNC: u32 = 1;
@@ -34,8 +30,8 @@ pub(super) fn ensure_filters(
     }
 
     let image = images.read("seccomp")?;
-    let list = image.first()?;
-    let filters = list.messages(FILTERS).collect::<Result<Vec<_>, _>>()?;
+    let list: Seccomp<'_> = image.first()?;
+    let filters = list.filters().collect::<Result<Vec<_>, _>>()?;
     let mut chains = FilterChains { is_unused: vec![true; filters.len()], filters, required };
     for process in processes.iter() {
         chains.ensure_process(process)?;
@@ -45,14 +41,14 @@ pub(super) fn ensure_filters(
         return Ok(());
     }
 
-    let mut list = RawMessage::default();
-    list.set_bytes(FILTERS, chains.filters.iter().map(RawMessage::encode));
+    let mut list = Seccomp::default();
+    list.set_filters(chains.filters);
     images.rewrite(&image, &[list], [AddedRestriction::SeccompFilter])
 }
 
 /// The seccomp filter chains of all threads in the CRIU images.
 struct FilterChains<'a> {
-    filters: Vec<RawMessage<'a>>,
+    filters: Vec<SeccompFilter<'a>>,
     /// For each seccomp filter in the CRIU images, whether no thread has referenced it yet. CRIU
     /// never shares an entry between threads.
     is_unused: Vec<bool>,
@@ -71,7 +67,7 @@ impl FilterChains<'_> {
         let Some((main, others)) = threads.split_first() else { return Ok(()) };
         let first =
             self.filters.get(main.first_filter as usize).ok_or(MalformedMessage::Corrupt)?;
-        let is_for_all = first.number(FILTER_FLAGS)? & FLAG_TSYNC != 0
+        let is_for_all = first.flags()? & FLAG_TSYNC != 0
             && others.iter().all(|thread| thread.seccomp_mode == libc::SECCOMP_MODE_DISABLED);
         let (installing, flags) =
             if is_for_all { (&threads[..1], FLAG_TSYNC) } else { (&threads[..], 0) };
@@ -99,26 +95,22 @@ impl FilterChains<'_> {
             );
 
             let filter = &self.filters[at];
-            require!(
-                filter.number(FILTER_FLAGS)? & !FLAG_LOG == flags,
-                "a seccomp filter has invalid flags"
-            );
+            require!(filter.flags()? & !FLAG_LOG == flags, "a seccomp filter has invalid flags");
 
-            let program = filter.bytes(FILTER_PROGRAM)?;
+            let program = filter.program()?;
             missing.retain(|ours| *ours != program);
-            next = filter.has(FILTER_NEXT).then_some(filter.number(FILTER_NEXT)? as usize);
+            next = filter.next()?.map(|next| next as usize);
         }
 
         for program in missing {
+            let next = u32::try_from(self.filters.len()).map_err(|_| MalformedMessage::Corrupt)?;
+
             // The new filter takes the oldest filter's index, so the thread's own image needs no
             // change.
-            let mut filter = RawMessage::default();
-            filter.set_bytes(FILTER_PROGRAM, [program.as_slice()]);
-            filter.set_numbers(
-                FILTER_NEXT,
-                [u32::try_from(self.filters.len()).map_err(|_| MalformedMessage::Corrupt)?],
-            );
-            filter.set_numbers(FILTER_FLAGS, [flags]);
+            let mut filter = SeccompFilter::default();
+            filter.set_program(program);
+            filter.set_next(Some(next));
+            filter.set_flags(flags);
             let oldest = std::mem::replace(&mut self.filters[first], filter);
             self.filters.push(oldest);
         }
@@ -136,9 +128,9 @@ mod tests {
     /// required filter with the given flags.
     fn is_accepted(threads: &[Option<u32>]) -> bool {
         let filter = |flags: &Option<u32>| {
-            let mut filter = RawMessage::default();
-            filter.set_bytes(FILTER_PROGRAM, ["ours"]);
-            filter.set_numbers(FILTER_FLAGS, *flags);
+            let mut filter = SeccompFilter::default();
+            filter.set_program(b"ours");
+            filter.set_flags(flags.unwrap_or(0));
             filter
         };
 

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use dray_criu::messages::{Memory, PageRun, PagemapHead, mapping_status};
 use dray_criu::wire::MalformedMessage;
 use dray_fixups::vdso::HandlerReturns;
 use dray_process::ranges::PAGE_BYTES;
@@ -19,17 +20,7 @@ use super::images::ImageDir;
 use super::processes::DumpedProcess;
 use super::{ImageValidationError, require};
 
-// Field numbers and flags from CRIU's `mm.proto`, `vma.proto` and `pagemap.proto`.
-const MAPPINGS: u32 = 14;
-const MAPPING_START: u32 = 1;
-const MAPPING_END: u32 = 2;
-const MAPPING_STATUS: u32 = 7;
-const IS_VDSO: u32 = 8;
-const PAGES_NUMBER: u32 = 1;
-const RUN_START: u32 = 1;
-const RUN_OLD_COUNT: u32 = 2;
-const RUN_FLAGS: u32 = 4;
-const RUN_COUNT: u32 = 5;
+/// The flag of a [`PageRun`] whose pages are in the `pages` image.
 const IS_PRESENT: u32 = 4;
 
 const VDSO_BYTES_MAX: u64 = 64 << 10;
@@ -45,13 +36,13 @@ pub(super) fn check(
         process.threads.iter().map(|thread| thread.instruction_pointer).collect();
     stranded.extend(handlers.get(&pid).into_iter().flatten());
 
-    for mapping in images.read(&format!("mm-{pid}"))?.first()?.messages(MAPPINGS) {
+    for mapping in images.read(&format!("mm-{pid}"))?.first::<Memory>()?.mappings() {
         let mapping = mapping?;
-        let start = mapping.long(MAPPING_START)?;
-        let end = mapping.long(MAPPING_END)?;
+        let start = mapping.start()?;
+        let end = mapping.end()?;
         let positions: Vec<u64> = stranded.range(start..end.max(start)).copied().collect();
 
-        if mapping.number(MAPPING_STATUS)? & IS_VDSO != 0 {
+        if mapping.status()? & mapping_status::VDSO != 0 {
             let vdso = read(images, pid, start, end.wrapping_sub(start))?;
             let is_harmless =
                 |vdso: &[u8]| symbols_in_bounds(vdso) == Some(true) || is_host_vdso(vdso);
@@ -93,10 +84,10 @@ fn read(
     let mut before = 0_u64;
     let mut within = 0_u64;
     for run in pagemap.entries().skip(1) {
-        let run = run?;
-        if run.number(RUN_FLAGS)? & IS_PRESENT != 0 {
-            let from = run.long(RUN_START)?;
-            let pages = run.long(RUN_COUNT)?.max(run.long(RUN_OLD_COUNT)?);
+        let run: PageRun<'_> = run?;
+        if run.flags()? & IS_PRESENT != 0 {
+            let from = run.start()?;
+            let pages = run.count()?.max(run.legacy_count()?);
             let to = from.saturating_add(pages.saturating_mul(PAGE_BYTES));
             before = before.saturating_add(to.min(start).saturating_sub(from));
             within = within.saturating_add(to.min(end).saturating_sub(from.max(start)));
@@ -109,7 +100,7 @@ fn read(
 
     let mut memory = vec![0; usize::try_from(bytes).map_err(|_| MalformedMessage::Corrupt)?];
     images.read_at(
-        &format!("pages-{}", pagemap.first()?.number(PAGES_NUMBER)?),
+        &format!("pages-{}", pagemap.first::<PagemapHead>()?.pages_id()?),
         before,
         &mut memory,
     )?;

@@ -13,8 +13,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use dray_criu::image::MAGIC_BYTES;
-use dray_criu::wire::{self, MalformedMessage, RawMessage};
+use dray_criu::image_file::{ImageFile, ImagePatchError};
+use dray_criu::messages::{FileEntry, file_kind};
 use dray_linux::process::{descriptors, duplicate_fd, pidfd};
 use dray_process::inject::{InjectionSession, inject_syscalls};
 use dray_process::ranges::PAGE_BYTES;
@@ -27,13 +27,6 @@ use super::snapshot::{Fact, FactSubject, Snapshot};
 use crate::proc::ProcDir;
 
 const FILE: &str = "its file";
-
-/// The CRIU image file that lists open files. The constants below are its protobuf field numbers
-/// (`fdinfo.proto`, `sk-unix.proto`).
-const IMAGE: &str = "files.img";
-const FILE_UNIX: u32 = 16;
-const UNIX_INODE: u32 = 2;
-const UNIX_DELETED: u32 = 15;
 
 pub(super) fn record(socket: BorrowedFd<'_>, subject: FactSubject, init: i32, into: &mut Snapshot) {
     // An abstract socket has no file.
@@ -80,34 +73,21 @@ pub(super) fn linked(has: &Snapshot, container: &Container) -> io::Result<BTreeS
 
 /// Clears the deleted flag of these sockets in the CRIU images, so that CRIU keeps their bound
 /// paths.
-pub(super) fn undelete(images: &Path, inodes: &BTreeSet<u64>) -> io::Result<()> {
+pub(super) fn undelete(images: &Path, inodes: &BTreeSet<u64>) -> Result<(), ImagePatchError> {
     if inodes.is_empty() {
         return Ok(());
     }
 
-    let image = fs::read(images.join(IMAGE))?;
-    let (magic, body) = image.split_at_checked(MAGIC_BYTES).ok_or(io::ErrorKind::InvalidData)?;
-    let files: Result<Vec<_>, _> =
-        wire::entries(body).map(|file| undeleted(file?, inodes)).collect();
-    fs::write(
-        images.join(IMAGE),
-        [magic, &wire::encode_body(&files.map_err(io::Error::other)?)].concat(),
-    )
-}
-
-fn undeleted<'a>(
-    mut file: RawMessage<'a>,
-    inodes: &BTreeSet<u64>,
-) -> Result<RawMessage<'a>, MalformedMessage> {
-    let socket = file.messages(FILE_UNIX).next().transpose()?;
-    if let Some(mut socket) = socket
-        && inodes.contains(&socket.long(UNIX_INODE)?)
-    {
-        socket.set_numbers(UNIX_DELETED, []);
-        let socket = socket.encode();
-        file.set_bytes(FILE_UNIX, [socket]);
-    }
-    Ok(file)
+    ImageFile::load(images.join("files.img"))?.edit_each(|file: &mut FileEntry<'_>| {
+        if file.kind()? == file_kind::UNIX_SOCKET {
+            let mut socket = file.unix_socket()?;
+            if inodes.contains(&socket.inode()?) {
+                socket.set_is_deleted(None);
+                file.set_unix_socket(socket);
+            }
+        }
+        Ok(())
+    })
 }
 
 /// Makes the restored container's init process rename Unix socket files to the paths they had
