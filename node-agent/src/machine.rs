@@ -26,6 +26,7 @@ pub(crate) use config::{Config, Encryption};
 pub(crate) use criu::untested_criu_warning;
 pub(crate) use devices::{ANONYMOUS_MINORS, any_loop_minor, kernel_id};
 use dray_image::ImageStore;
+use dray_linux::error::OsContext as _;
 use dray_linux::mount::is_mount_point;
 use dray_migration::criu::Criu;
 use dray_model::ClusterCidr;
@@ -43,8 +44,6 @@ pub(crate) use shares::{Shares, mounted_share, share_seen_by, watch_shares};
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
 use volume_links::VolumeLinks;
-
-use crate::files::PathContext as _;
 
 /// Shared handle to the node's configuration, container runtime, cgroups, image store, CRIU and
 /// network. Cheap to clone.
@@ -248,7 +247,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     // Boxing compiles tokio's task code once per result type instead of once per caller.
     let work: Box<dyn FnOnce() -> _ + Send> = Box::new(work);
-    tokio::task::spawn_blocking(work).await.context("worker thread panicked")?
+    tokio::task::spawn_blocking(work).await.with_context(|| "worker thread panicked")?
 }
 
 /// Creates a directory that container users can traverse but not list (mode 0711).
@@ -263,9 +262,10 @@ pub(crate) fn private_dir(path: &Path) -> Result<()> {
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<()> {
-    std::fs::create_dir_all(path).failed_to("create", path)?;
+    std::fs::create_dir_all(path).path_context("create", path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
-        .failed_to("set the mode of", path)
+        .path_context("set the mode of", path)?;
+    Ok(())
 }
 
 /// Makes `dir` a shared mount, so that later mounts below it propagate to mount namespaces copied

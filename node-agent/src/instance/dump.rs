@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use dray_linux::error::OsContext as _;
 use dray_migration::dump::CriuLogLevel;
 use dray_migration::preflight::free_bytes;
 use dray_model::ids::InstanceId;
 use dray_runtime::remove_tree;
 
 use super::{ContainerName, list_containers};
-use crate::files::PathContext as _;
 use crate::machine::Machine;
 
 /// Space in the run directory that CRIU dumps must leave free for the node's persisted assignment
@@ -19,7 +19,7 @@ const RESERVED_BYTES: u64 = 8 << 20;
 /// Bytes currently available for CRIU dumps in the run directory.
 pub(crate) fn dump_free_bytes(machine: &Machine) -> Result<u64> {
     let dir = &machine.config.run_dir;
-    Ok(free_bytes(dir).failed_to("get the free space of", dir)?.saturating_sub(RESERVED_BYTES))
+    Ok(free_bytes(dir).path_context("get the free space of", dir)?.saturating_sub(RESERVED_BYTES))
 }
 
 /// The directory for a container's CRIU dump, on both the migration's source and target. It is in
@@ -42,15 +42,20 @@ pub(crate) fn criu_logs(
         return Ok((machine.instance_dir(id), CriuLogLevel::Errors));
     };
     let dir = kept.join(id.to_string());
-    std::fs::create_dir_all(&dir).failed_to("create", &dir)?;
+    std::fs::create_dir_all(&dir).path_context("create", &dir)?;
     Ok((dir, CriuLogLevel::Everything))
 }
 
 /// Creates an empty directory accessible only to root, replacing any existing one.
 pub(crate) fn recreate_dir(dir: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
-    remove_tree(dir).failed_to("remove", dir)?;
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).failed_to("create", dir)
+    remove_tree(dir).path_context("remove", dir)?;
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .path_context("create", dir)?;
+    Ok(())
 }
 
 /// Removes the CRIU dumps of a task instance's containers. The caller must await the removal,

@@ -5,12 +5,12 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
+use dray_linux::error::OsContext as _;
 use dray_model::ids::InstanceId;
 use dray_runtime::{SeedContent, SeedFile};
 
 use super::{list_containers, upper_dir};
-use crate::files::PathContext as _;
 use crate::machine::Machine;
 
 /// Name of the file in a container whose random ID changes on every restore from a checkpoint. It
@@ -39,7 +39,7 @@ pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> 
             .symlink_metadata()
             .is_ok_and(|found| found.is_file() && found.len() == new.len() as u64)
         {
-            fs::write(&file, new).failed_to("write", &file)?;
+            fs::write(&file, new).path_context("write", &file)?;
         }
     }
 
@@ -47,5 +47,5 @@ pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> 
 }
 
 fn new_id() -> Result<String> {
-    fs::read_to_string("/proc/sys/kernel/random/uuid").context("failed to create a generation ID")
+    Ok(fs::read_to_string("/proc/sys/kernel/random/uuid").context("create a generation ID")?)
 }

@@ -17,6 +17,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use dray_linux::error::OsContext as _;
 use dray_migration::watches::watched_devices;
 use dray_model::VolumeDir;
 use dray_model::assignment::{TaskAssignment, VolumeAssignment};
@@ -28,7 +29,6 @@ use dray_volume as volume;
 use dray_volume::{AttachError, GrowError, LoopDevice, MountError, Provisioning, VolumeIoError};
 use rustix::fs::{major, minor, stat};
 
-use crate::files::PathContext as _;
 use crate::machine::{Machine, any_loop_minor, private_dir};
 
 /// A volume's directory on this node's disk.
@@ -116,7 +116,7 @@ impl LocalVolume {
     /// Deletes the volume's directory. Allowed only for volumes that the cluster state (Raft log)
     /// doesn't list or has released for deletion.
     pub(crate) fn remove(&self) -> Result<()> {
-        remove_tree(&self.dir).failed_to("remove", &self.dir)
+        Ok(remove_tree(&self.dir).path_context("remove", &self.dir)?)
     }
 
     /// Whether the volume's complete filesystem image exists.
@@ -132,19 +132,19 @@ impl LocalVolume {
         }
 
         // A starting task and a canceled replication may both get here.
-        let dir = std::fs::File::open(&self.dir).failed_to("open", &self.dir)?;
-        dir.lock().failed_to("lock", &self.dir)?;
+        let dir = std::fs::File::open(&self.dir).path_context("open", &self.dir)?;
+        dir.lock().path_context("lock", &self.dir)?;
         if !self.exists() {
             volume::create(&self.image(), size_bytes)?;
         }
 
-        dir.unlock().failed_to("unlock", &self.dir)
+        Ok(dir.unlock().path_context("unlock", &self.dir)?)
     }
 
     /// Mounts the volume, first creating an empty filesystem if none exists.
     fn create_and_mount(&self, size_bytes: u64, minor: u32) -> Result<()> {
         self.ensure_image(size_bytes)?;
-        std::fs::create_dir_all(self.mount_point()).failed_to("create", &self.mount_point())?;
+        std::fs::create_dir_all(self.mount_point()).path_context("create", self.mount_point())?;
         Ok(self.mount(minor)?)
     }
 }
@@ -194,7 +194,7 @@ pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, st
         let image = local_volume(machine, &dir).image();
         match image.metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            found => drop(stored.insert(dir, found.failed_to("stat", &image)?)),
+            found => drop(stored.insert(dir, found.path_context("stat", &image)?)),
         }
     }
     Ok(stored)
@@ -209,7 +209,7 @@ fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
 /// The volumes that a task instance uses, by name.
 pub(crate) fn volumes(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, LocalVolume>> {
     let volume = |(name, link): (String, PathBuf)| {
-        Ok((name, LocalVolume::at(machine, link.read_link().failed_to("read link", &link)?)))
+        Ok((name, LocalVolume::at(machine, link.read_link().path_context("read link", &link)?)))
     };
     entries(&links_dir(machine, id))?.into_iter().map(volume).collect()
 }
@@ -221,7 +221,7 @@ fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     };
     match std::fs::read_dir(dir).and_then(|entries| entries.map(named).collect()) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries.failed_to("list", dir),
+        entries => Ok(entries.path_context("list", dir)?),
     }
 }
 
@@ -425,7 +425,7 @@ pub(crate) fn close_volumes(
     }
 
     let dir = links_dir(machine, id);
-    remove_tree(&dir).failed_to("remove", &dir)
+    Ok(remove_tree(&dir).path_context("remove", &dir)?)
 }
 
 /// Deletes a volume whose deletion the cluster has committed to the Raft log. Fails if a task

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
+use dray_linux::error::OsContext as _;
 use dray_model::ids::InstanceId;
 
-use crate::files::PathContext as _;
 use crate::instance::{UnlimitedIo, active_containers, live};
 use crate::machine::Machine;
 use crate::probe;
@@ -67,8 +67,8 @@ async fn change(
 }
 
 fn ensure_paused(machine: &Machine, id: &InstanceId) -> Result<()> {
-    std::fs::write(marker_path(machine, id), "")
-        .context("failed to write the file that marks the task as paused")?;
+    let mark = marker_path(machine, id);
+    std::fs::write(&mark, "").path_context("mark the task as paused in", &mark)?;
     let frozen = freeze_all(machine, id);
     if frozen.is_err() {
         // Some of the processes may be frozen.
@@ -93,7 +93,7 @@ pub(super) fn ensure_unpaused(machine: &Machine, id: &InstanceId) -> Result<()> 
     for member in active_containers(machine, id)? {
         probe::extend_start_period(machine, &member, since.elapsed().unwrap_or_default());
     }
-    std::fs::remove_file(&mark).failed_to("remove", &mark)
+    Ok(std::fs::remove_file(&mark).path_context("remove", &mark)?)
 }
 
 fn marker_path(machine: &Machine, id: &InstanceId) -> PathBuf {

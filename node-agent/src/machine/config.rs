@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use dray_linux::error::OsContext as _;
 use dray_migration::verify::VerifyMode;
 use dray_model::address::ID_RANGE;
 use dray_model::spec::Labels;
 use dray_model::{CpuMillis, MemoryBytes, NodeName, installed};
 use dray_pki::tls::CertificateFiles;
 use serde::Deserialize;
-
-use crate::files::PathContext as _;
 
 /// A host directory that containers may mount: `/srv/photos` is read-only, `/srv/photos:rw` is
 /// writable.
@@ -256,7 +255,7 @@ fn default_first_id() -> u32 {
 impl Config {
     /// Reads and validates a configuration file.
     pub(crate) fn load(path: &Path) -> Result<Config> {
-        let text = std::fs::read_to_string(path).failed_to("read", path)?;
+        let text = std::fs::read_to_string(path).path_context("read", path)?;
         Config::parse(&text).with_context(|| format!("invalid configuration in {}", path.display()))
     }
 
@@ -267,7 +266,7 @@ impl Config {
 
     pub(crate) fn boot_id(&self) -> Result<String> {
         Ok(std::fs::read_to_string(&self.boot_id_file)
-            .failed_to("read", &self.boot_id_file)?
+            .path_context("read", &self.boot_id_file)?
             .trim()
             .into())
     }

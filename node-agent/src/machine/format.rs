@@ -7,8 +7,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use dray_host::file::replace_file_durably;
-
-use crate::files::PathContext as _;
+use dray_linux::error::OsContext as _;
 
 /// The data directory format that this agent reads and writes. Increment it when an agent would
 /// misread its predecessor's data.
@@ -22,11 +21,11 @@ pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
     let found = match fs::read_to_string(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             if !data_dir.join("ledger").exists() {
-                return record(data_dir, &file).failed_to("write", &file);
+                return Ok(record(data_dir, &file).path_context("write", &file)?);
             }
             UNRECORDED.into()
         }
-        read => read.failed_to("read", &file)?,
+        read => read.path_context("read", &file)?,
     };
 
     ensure!(

@@ -7,15 +7,16 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use dray_linux::error::OsContext as _;
 
-use crate::files::{PathContext as _, read_json, write_json_durably};
+use crate::files::{read_json, write_json_durably};
 
 /// `NET_ADDR_PERM` (Linux: Documentation/ABI/testing/sysfs-class-net).
 const PERMANENT_ADDRESS: &str = "0";
 
 /// Refuses a data directory that another machine has used.
 pub(super) fn ensure_same_machine(data_dir: &Path, sysfs: &Path) -> Result<()> {
-    let ids = hardware_ids(sysfs).failed_to("identify the hardware in", sysfs)?;
+    let ids = hardware_ids(sysfs).path_context("identify the hardware in", sysfs)?;
     let file = data_dir.join("hardware-ids");
     let recorded: BTreeSet<String> = read_json(&file)?.unwrap_or_default();
 

@@ -9,11 +9,11 @@ use std::ops::Range;
 
 use anyhow::{Context as _, Result, ensure};
 use dray_host::file::replace_file;
+use dray_linux::error::OsContext as _;
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
 
 use super::config::Config;
-use crate::files::PathContext as _;
 
 /// Rejects a change of `first_id` (the first host UID and GID mapped into containers) while the
 /// node has containers, because a new container could get an existing one's IDs.
@@ -31,7 +31,8 @@ pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
          revert it and drain the node, or reboot the node"
     );
 
-    replace_file(&record, config.first_id.to_string().as_bytes()).failed_to("write", &record)
+    replace_file(&record, config.first_id.to_string().as_bytes()).path_context("write", &record)?;
+    Ok(())
 }
 
 /// Checks that there are enough host UIDs and GIDs to give each address in the cluster CIDR its own

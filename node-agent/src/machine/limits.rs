@@ -3,12 +3,12 @@
 
 use anyhow::{Context as _, Result, ensure};
 use dray_image::{DiskReserve, UnpackLimits};
+use dray_linux::error::OsContext as _;
 use dray_model::MemoryBytes;
 use procfs::{Current as _, Meminfo};
 
 use super::config::Config;
 use super::kernel_files::read;
-use crate::files::PathContext as _;
 
 /// The node's effective `[limits]`, with defaults derived from the machine's size.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl NodeLimits {
         let limits = config.limits;
         let dir = config.data_dir.clone();
         let or = |set: Option<MemoryBytes>, default| set.map_or(default, |bytes| bytes.0);
-        let disk = rustix::fs::statvfs(&dir).failed_to("get the disk size of", &dir)?;
+        let disk = rustix::fs::statvfs(&dir).path_context("get the disk size of", &dir)?;
 
         // A tmpfs without a limit reports zero blocks.
         let disk =

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+use dray_linux::error::OsContext as _;
 use dray_migration::dirty::DirtyTracking as Tracking;
 use dray_migration::preflight::cpu;
 use dray_model::CpuFeatures;
@@ -16,7 +17,6 @@ use dray_model::resources::ResourceAmounts;
 use super::config::Config;
 use super::kernel_files::read;
 use super::limits::NodeLimits;
-use crate::files::PathContext as _;
 
 /// Describes this node: capacity, software versions and supported dirty-page tracking methods.
 /// `criu` is the CRIU version, or empty if no usable CRIU is installed.
@@ -26,7 +26,7 @@ pub(crate) fn about(
     criu: &str,
     cgroup: &str,
 ) -> Result<NodeInfo> {
-    let cpus = std::thread::available_parallelism().context("failed to count CPUs")?.get();
+    let cpus = std::thread::available_parallelism().context("count CPUs")?.get();
     let disk_bytes = disk_bytes(&config.data_dir)?;
     if config.capacity.memory.is_some_and(|memory| memory.0 > bounds.memory_bytes) {
         let mib = bounds.memory_bytes >> 20;
@@ -120,7 +120,7 @@ fn disk_bytes(data_dir: &Path) -> Result<u64> {
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         std::io::Result::Ok((free + taken_by_volumes(&data_dir.join("volumes"))?) / 10 * 9)
     };
-    measured().failed_to("measure the disk capacity of", data_dir)
+    Ok(measured().path_context("measure the disk capacity of", data_dir)?)
 }
 
 fn taken_by_volumes(dir: &Path) -> std::io::Result<u64> {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_agent_core::identity::FileIdentity;
 use dray_linux::IDS_PER_CONTAINER;
+use dray_linux::error::OsContext as _;
 use dray_migration::criu::image::remap_host_ids;
 use dray_migration::files::{TreePolicy, TreePurpose, TreeReceiver as Tree};
 use dray_migration::preflight::TargetRequirements;
@@ -19,7 +20,6 @@ use dray_model::spec::Verification;
 use dray_volume::LocalReplica;
 
 use super::budget::max_transfer_bytes;
-use crate::files::PathContext as _;
 use crate::instance::{
     InstanceContainer, dump_dir, dump_free_bytes, list_containers, log_dir, previous_log_dir,
     recreate_dir,
@@ -95,7 +95,7 @@ pub(crate) fn unpack_round(
         let mut json = Vec::new();
         reader.take(METADATA_BYTES_MAX).read_to_end(&mut json)?;
         let metadata = serde_json::from_slice(&json)
-            .context("failed to parse the task metadata from the source")?;
+            .with_context(|| "failed to parse the task metadata from the source")?;
         return Ok(UnpackedArchive::Metadata(metadata));
     }
 
@@ -105,7 +105,7 @@ pub(crate) fn unpack_round(
         let list =
             serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
         return Ok(UnpackedArchive::Checksums(
-            list.context("failed to parse the source's checksums")?,
+            list.with_context(|| "failed to parse the source's checksums")?,
         ));
     }
 
@@ -113,7 +113,7 @@ pub(crate) fn unpack_round(
         let cache =
             serde_json::from_reader(std::io::BufReader::new(reader.take(PAGE_CACHE_BYTES_MAX)));
         return Ok(UnpackedArchive::PageCache(
-            cache.context("failed to parse the source's list of cached files")?,
+            cache.with_context(|| "failed to parse the source's list of cached files")?,
         ));
     }
 
@@ -263,7 +263,7 @@ fn shift_owners(dir: &Path, from: u32, to: u32) -> Result<()> {
     let mut pending = vec![dir.to_owned()];
     while let Some(path) = pending.pop() {
         if shift_owner(&path, from, to)?.is_dir() {
-            for entry in std::fs::read_dir(&path).failed_to("list", &path)? {
+            for entry in std::fs::read_dir(&path).path_context("list", &path)? {
                 pending.push(entry?.path());
             }
         }
@@ -274,12 +274,12 @@ fn shift_owners(dir: &Path, from: u32, to: u32) -> Result<()> {
 fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
     let moved =
         |id: u32| id.checked_sub(from).filter(|id| *id < IDS_PER_CONTAINER).map(|id| to + id);
-    let meta = path.symlink_metadata().failed_to("stat", path)?;
+    let meta = path.symlink_metadata().path_context("stat", path)?;
     let user = moved(meta.uid());
     let group = moved(meta.gid());
 
     if user.is_some() || group.is_some() {
-        lchown(path, user, group).failed_to("change the owner of", path)?;
+        lchown(path, user, group).path_context("change the owner of", path)?;
         // chown clears the setuid and setgid bits.
         if !meta.is_symlink() && meta.mode() & 0o6000 != 0 {
             set_permissions(path, meta.permissions())?;

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use dray_linux::error::OsContext as _;
 use dray_model::ids::InstanceId;
 use dray_runtime::{Cgroup, CpuQuota};
 
-use crate::files::{PathContext as _, read_json, write_json};
+use crate::files::{read_json, write_json};
 use crate::instance::{
     ContainerName, InstanceContainer, active_containers, restore_io_limits, restore_limits,
 };
@@ -113,5 +114,5 @@ fn persist(file: &Path, quota: CpuQuota) -> Result<()> {
 fn lift(file: &Path, cgroup: &Cgroup) -> Result<()> {
     let Some(quota) = read_json(file)? else { return Ok(()) };
     cgroup.set_cpu_quota(quota).context("failed to restore the CPU quota")?;
-    std::fs::remove_file(file).failed_to("remove", file)
+    Ok(std::fs::remove_file(file).path_context("remove", file)?)
 }

@@ -5,7 +5,8 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
+use dray_linux::error::OsContext as _;
 use dray_model::NodeName;
 use dray_model::ids::CheckpointName;
 use dray_proto::convert::to_json;
@@ -15,7 +16,6 @@ use dray_proto::v1::import_checkpoint_request::Message;
 use dray_proto::v1::{Chunk, ImportCheckpointRequest};
 use tonic::Status;
 
-use crate::files::PathContext as _;
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
 use crate::storage::checkpoint::{
     CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create, describe,
@@ -80,7 +80,7 @@ fn flatten(files: &[std::path::PathBuf], to: &Path, client: &ResponseSender<Chun
 
 fn copy(path: &Path, to: &ResponseSender<Chunk>) -> Result<()> {
     let mut writer = chunk_writer(to, |data| Ok(Chunk { data }));
-    std::io::copy(&mut File::open(path).failed_to("open", path)?, &mut writer)?;
+    std::io::copy(&mut File::open(path).path_context("open", path)?, &mut writer)?;
     Ok(writer.flush()?)
 }
 
@@ -128,7 +128,7 @@ pub(super) async fn import(
 
     let here = checkpoints.clone();
     let adopted = checkpoints.blocking(move |_| {
-        file.sync_all().context("failed to sync the checkpoint file")?;
+        file.sync_all().path_context("sync", &temp_file)?;
         adopt(&here, &temp_file, &name)
     });
     let response = adopted.await.map_err(rpc::invalid_argument)?;

@@ -16,11 +16,11 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result};
+use dray_linux::error::OsContext as _;
 use dray_proto::internal::run_command_request::Command;
 use dray_proto::internal::run_command_response::Outcome;
 use dray_proto::internal::{RunCommandRequest, RunCommandResponse};
 
-use crate::files::PathContext as _;
 use crate::machine::{Machine, private_dir};
 
 /// Only this shell has the lock, as its standard input, so a daemon that the command starts doesn't
@@ -79,13 +79,13 @@ fn ensure_started(
     let base = dir.join(format!("{job}-{attempt}"));
     let lock = dir.join("lock");
     let [log, status] = ["log", "status"].map(|kind| base.with_extension(kind));
-    let lock = File::create(&lock).failed_to("create", &lock)?;
+    let lock = File::create(&lock).path_context("create", &lock)?;
     if lock.try_lock().is_err() {
         return Ok(None);
     }
 
     let exit_code = |status: &Path| fs::read_to_string(status).ok()?.trim().parse::<u8>().ok();
-    let files = fs::read_dir(dir).failed_to("list", dir)?.flatten();
+    let files = fs::read_dir(dir).path_context("list", dir)?.flatten();
     let mut attempts =
         files.filter(|file| file.file_name().to_string_lossy().starts_with(&format!("{job}-")));
     if attempts.any(|file| exit_code(&file.path().with_extension("status")) == Some(0)) {
@@ -93,7 +93,7 @@ fn ensure_started(
     }
 
     if !log.exists() {
-        File::create(&log).and_then(|file| file.sync_all()).failed_to("create", &log)?;
+        File::create(&log).and_then(|file| file.sync_all()).path_context("create", &log)?;
         let mut shell = std::process::Command::new("sh");
         shell.args(["-c", WRAPPER, command]).arg(base).env("DRAY_NODE", node).process_group(0);
 
@@ -102,7 +102,7 @@ fn ensure_started(
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .context("failed to run sh")?;
+            .path_context("run", "sh")?;
         std::thread::spawn(move || child.wait());
 
         return Ok(None);
@@ -112,7 +112,7 @@ fn ensure_started(
         Some(code @ 1..128) => format!("the command exited with code {code}"),
         Some(_) | None => INTERRUPTED.into(),
     };
-    let output = String::from_utf8_lossy(&fs::read(&log).failed_to("read", &log)?).into_owned();
+    let output = String::from_utf8_lossy(&fs::read(&log).path_context("read", &log)?).into_owned();
     let lines: Vec<&str> = output.lines().collect();
     let tail: String = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..]
         .iter()

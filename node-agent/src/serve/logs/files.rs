@@ -8,12 +8,11 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use dray_linux::error::OsContext as _;
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1::{LogCursor, LogLine, Stream};
 use dray_runtime::log_files;
 use serde::Deserialize;
-
-use crate::files::PathContext as _;
 
 /// A log line, or a fragment of a long one, with its position in the log. The last fragment of a
 /// line ends with a newline.
@@ -130,7 +129,7 @@ impl LogFile {
     fn open(path: &Path, start_offset: u64) -> Result<Option<LogFile>> {
         let file = match File::open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            file => file.failed_to("open", path)?,
+            file => file.path_context("open", path)?,
         };
         let inode = file.metadata()?.ino();
         let reader = BufReader::new(file);

@@ -20,7 +20,6 @@ use super::format::{
     BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SECTION_MAX, SectionKind, block_lengths,
     read_preamble, read_section,
 };
-use crate::files::PathContext as _;
 use crate::transfer::CHUNK_BYTES;
 
 /// Number of a checkpoint's decompressed data sections to cache: 16 MiB at the usual section size.
@@ -135,8 +134,10 @@ impl CheckpointChain {
             paths.len()
         );
 
-        let files =
-            paths.iter().map(|path| ChainFile::scan(path).failed_to("read checkpoint file", path));
+        let files = paths.iter().map(|path| {
+            ChainFile::scan(path)
+                .with_context(|| format!("failed to read checkpoint file {}", path.display()))
+        });
         let files = files.collect::<Result<Vec<_>>>()?;
         let last = files.last().map(|file| &file.header);
         ensure!(

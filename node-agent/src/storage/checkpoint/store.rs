@@ -11,14 +11,15 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use dray_image::Digest;
+use dray_linux::error::OsContext as _;
 use dray_model::checkpoint::CheckpointFile;
 use dray_model::ids::CheckpointName;
 use parking_lot::Mutex;
 use tempfile::TempPath;
 
-use crate::files::{PathContext as _, remove_file};
+use crate::files::remove_file;
 
 /// Extension of complete checkpoint files.
 const CHECKPOINT_EXTENSION: &str = "dray";
@@ -44,7 +45,7 @@ impl CheckpointStore {
             .recursive(true)
             .mode(0o700)
             .create(&dir)
-            .failed_to("create", &dir)?;
+            .path_context("create", &dir)?;
 
         let is_left = |path: &PathBuf| match path.extension().and_then(OsStr::to_str) {
             Some(TEMP_EXTENSION) => true,
@@ -84,7 +85,8 @@ impl CheckpointStore {
         file: &CheckpointFile,
     ) -> Result<()> {
         let _guard = self.rename_lock.lock();
-        self.put(path, name, file).failed_to("store", &self.path(name))
+        self.put(path, name, file)
+            .with_context(|| format!("failed to store {}", self.path(name).display()))
     }
 
     /// Renames a complete checkpoint file to its final name. Fails if the checkpoint already
@@ -97,7 +99,8 @@ impl CheckpointStore {
     ) -> Result<()> {
         let _guard = self.rename_lock.lock();
         ensure!(!self.path(name).exists(), "checkpoint {name} already exists on this node");
-        self.put(path, name, file).failed_to("store", &self.path(name))
+        self.put(path, name, file)
+            .with_context(|| format!("failed to store {}", self.path(name).display()))
     }
 
     /// Installs a checkpoint file in a crash-safe order: even after a power loss, a file under its
@@ -139,17 +142,18 @@ impl CheckpointStore {
 
 /// Computes the digest and size of a checkpoint file by reading all of it.
 pub(crate) fn describe(path: &Path, at_ms: u64) -> Result<CheckpointFile> {
-    let mut file = File::open(path).failed_to("read", path)?;
-    let (digest, size_bytes) = Digest::of_reader(&mut file).failed_to("read", path)?;
+    let mut file = File::open(path).path_context("read", path)?;
+    let (digest, size_bytes) = Digest::of_reader(&mut file).path_context("read", path)?;
     Ok(CheckpointFile { digest: digest.to_string(), size_bytes, at_ms })
 }
 
 /// Creates a file that only root can read. Fails if the file already exists.
 pub(crate) fn create(path: &Path) -> Result<File> {
-    File::options().write(true).create_new(true).mode(0o600).open(path).failed_to("create", path)
+    let created = File::options().write(true).create_new(true).mode(0o600).open(path);
+    Ok(created.path_context("create", path)?)
 }
 
 fn entries(dir: &Path) -> Result<impl Iterator<Item = PathBuf>> {
-    let entries = std::fs::read_dir(dir).failed_to("list", dir)?;
+    let entries = std::fs::read_dir(dir).path_context("list", dir)?;
     Ok(entries.filter_map(|entry| entry.ok().map(|entry| entry.path())))
 }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use dray_image::{
     Blob, Digest, Image, ImageDocuments, ImageIngest, ImageReference, IngestError, Layer,
 };
+use dray_linux::error::OsContext as _;
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::DigestRequest;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
@@ -23,7 +24,6 @@ use tonic::transport::Channel;
 
 use super::progress::ProgressTracker;
 use super::registry::with_hint;
-use crate::files::PathContext as _;
 use crate::machine::{Machine, blocking};
 use crate::rpc::remote_error;
 
@@ -116,7 +116,7 @@ impl ImageFetch<'_> {
 
         let root = self.machine.images.root();
         let reserve = &self.machine.limits.reserve;
-        let free = reserve.free_bytes().failed_to("get the free space of", root)?;
+        let free = reserve.free_bytes().path_context("get the free space of", root)?;
 
         // Image metadata doesn't record a layer's unpacked size. Use the blob size as a lower
         // bound.

@@ -20,6 +20,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use dray_host::file::replace_file;
+use dray_linux::error::OsContext as _;
 use dray_linux::mount::is_mount_point;
 use dray_model::ids::InstanceId;
 use dray_model::secret::{SecretFile, SecretRef, fits_variable};
@@ -30,7 +31,6 @@ use prost::Message as _;
 use rustix::mount::{MountFlags, mount};
 
 use super::FetchedSecrets;
-use crate::files::PathContext as _;
 use crate::machine::private_dir;
 
 /// The plaintext values of each secret or config that a container refers to.
@@ -128,7 +128,7 @@ fn ensure_tmpfs(dir: &Path) -> Result<()> {
         mount("dray-secrets", dir, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options)
     };
     let mounted = with(c"mode=700,noswap").or_else(|_| with(c"mode=700"));
-    mounted.failed_to("mount a tmpfs at", dir)
+    Ok(mounted.path_context("mount a tmpfs at", dir)?)
 }
 
 /// Returns the path at which a secret or config is cached. The file is named after the reference's
