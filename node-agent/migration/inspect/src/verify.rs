@@ -25,6 +25,7 @@ mod multicast;
 mod options;
 mod peers;
 mod poll;
+mod property;
 mod reapply;
 mod root;
 mod semaphores;

@@ -43,7 +43,7 @@ fn corruptions_for(row: Row) -> Vec<ImageCorruption> {
         Row::Terminals => vec![number("tty-info", 43210, 43211)],
         Row::Mappings => vec![field("mm-1.", 3, 0x34_5000, 0x34_6000)],
         Row::Descriptors => vec![number("files", 6_543_210, 6_543_211)],
-        Row::Inodes => vec![text("dray-snapshot.json", "the inode number", "the inode figure")],
+        Row::Inodes => vec![text("dray-snapshot.json", "@inode-number", "@inode-figure")],
         // CRIU loses the lock because its file is mapped. `dray.json` records which lock to
         // reacquire.
         Row::Locks => vec![text("dray.json", "5432109", "5432108")],

@@ -8,17 +8,13 @@ use rustix::fs::RawDir;
 
 use super::Row;
 use super::container::Container;
+use super::property::Property;
 use super::snapshot::{FactSubject, Snapshot};
-
-pub(super) const POSITION: &str = "the position";
-pub(super) const END: &str = "the end of the directory";
 
 /// Reads those directories to their end that were there on the source. Call this in CRIU's
 /// `post-restore` hook.
 pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
-    for fact in
-        had.facts(Row::Descriptors).filter(|fact| fact.name == POSITION && fact.value == END)
-    {
+    for fact in had.facts(Row::Descriptors).filter(|fact| fact.property == Property::DirectoryEnd) {
         let FactSubject::Descriptor(_, fd) = fact.subject else { return Err(fact.malformed()) };
         let directory = duplicate_fd(pidfd(container.pid_of(fact.subject)?)?, fd)?;
 

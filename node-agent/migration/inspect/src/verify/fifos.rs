@@ -13,21 +13,26 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
 
 use super::Row;
 use super::container::Container;
-use super::inspect::FIRST_DESCRIPTOR;
-use super::inspect::objects::{INPUT_IS_OPEN, ProcessFd};
+use super::inspect::objects::{PIPE_IS_OPEN, ProcessFd};
 use super::poll::events;
-use super::snapshot::{FactSubject, OBJECT, Snapshot};
+use super::property::Property;
+use super::snapshot::{FactSubject, Snapshot};
 
 /// Makes each process reopen its FIFOs that wrongly report a hangup, unless another descriptor
 /// refers to the same FIFO. Call this in CRIU's `post-restore` hook.
 pub(super) fn reopen(had: &Snapshot, container: &Container) {
     let is_named = |subject| {
-        had.value(Row::Descriptors, subject, OBJECT).is_some_and(|path| path.starts_with('/'))
+        had.value(Row::Descriptors, subject, Property::Object)
+            .is_some_and(|path| path.starts_with('/'))
     };
-    let shared = had.facts(Row::Descriptors).filter(|fact| fact.name == FIRST_DESCRIPTOR);
+    let shared =
+        had.facts(Row::Descriptors).filter(|fact| fact.property == Property::FirstDescriptor);
     let shared: BTreeSet<&str> = shared.map(|fact| fact.value).collect();
 
-    for fact in had.facts(Row::Queues).filter(|fact| (fact.name, fact.value) == INPUT_IS_OPEN) {
+    for fact in had
+        .facts(Row::Queues)
+        .filter(|fact| fact.property == Property::PipeInput && fact.value == PIPE_IS_OPEN)
+    {
         if let FactSubject::Descriptor(process, fd) = fact.subject
             && is_named(fact.subject)
             && !shared.contains(ProcessFd { process, fd }.to_string().as_str())

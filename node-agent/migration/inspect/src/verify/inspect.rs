@@ -22,12 +22,11 @@ use std::{io, thread};
 use objects::{ObjectContext, OpenObject};
 
 use super::container::{Container, Process, inspect_each};
-use super::snapshot::{FactSubject, OBJECT, Snapshot};
+use super::property::Property;
+use super::snapshot::{FactSubject, Snapshot};
 use super::{Row, options};
 use crate::manifest::StdioPipes;
 use crate::proc::ProcDir;
-
-pub(super) const FIRST_DESCRIPTOR: &str = "the first descriptor of its object";
 
 /// Number of open kernel objects (pipes, sockets and the like) that one thread inspects per batch.
 /// A smaller batch isn't worth another thread.
@@ -54,7 +53,7 @@ pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
 /// used during a restore, when the processes also hold some of CRIU's descriptors.
 pub(super) fn expected_fds(had: &Snapshot, container: &Container) -> ProcessFds {
     let mut by_id = BTreeMap::<u32, Vec<i32>>::new();
-    for fact in had.facts(Row::Descriptors).filter(|fact| fact.name == OBJECT) {
+    for fact in had.facts(Row::Descriptors).filter(|fact| fact.property == Property::Object) {
         if let FactSubject::Descriptor(id, fd) = fact.subject {
             by_id.entry(id).or_default().push(fd);
         }
@@ -87,7 +86,7 @@ impl Inspection {
         self.snapshot.record(
             Row::Processes,
             FactSubject::Container,
-            "the number of processes",
+            Property::ProcessCount,
             processes.len(),
         );
 
@@ -98,7 +97,7 @@ impl Inspection {
             into.record(
                 Row::Descriptors,
                 FactSubject::Process(process.id),
-                "the number of descriptors",
+                Property::DescriptorCount,
                 fds.len(),
             );
             options::record_changed_by_dump(process, &fds, into)?;
@@ -154,7 +153,12 @@ fn distinct(opened: impl Iterator<Item = OpenObject>, into: &mut Snapshot) -> Ve
         let Some(identity) = object.identity() else { return true };
         let first = *firsts.entry(identity).or_insert(object.holder);
         if first != object.holder {
-            into.record(Row::Descriptors, object.holder.subject(), FIRST_DESCRIPTOR, first);
+            into.record(
+                Row::Descriptors,
+                object.holder.subject(),
+                Property::FirstDescriptor,
+                first,
+            );
         }
         first == object.holder
     };

@@ -8,13 +8,14 @@ use dray_linux::process::pidfd;
 use dray_process::sys::process::control_segment;
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
+use super::property::Property;
 use super::snapshot::{Fact, Snapshot};
 
-/// The non-permission bits of a System V shared memory segment's mode, each with the name under
+/// The non-permission bits of a System V shared memory segment's mode, each with the property as
 /// which it is recorded and the shmctl(2) command that sets it.
-const SEGMENT_FLAGS: [(u32, &str, i32); 2] = [
-    (0o2000, "the locked System V segment", libc::SHM_LOCK),
-    (0o1000, "the removed System V segment", libc::IPC_RMID),
+const SEGMENT_FLAGS: [(u32, Property<'_>, i32); 2] = [
+    (0o2000, Property::LockedSegment, libc::SHM_LOCK),
+    (0o1000, Property::RemovedSegment, libc::IPC_RMID),
 ];
 
 /// Moves the calling thread to the IPC and UTS namespaces of a process.
@@ -35,9 +36,9 @@ pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
 
             let mode = u32::from_str_radix(mode, 8).map_err(io::Error::other)?;
             let object = format!("key {key}, mode {:o}, size {size}", mode & 0o777);
-            into.record_namespace(format_args!("System V {table} {id}"), object);
-            for (_, name, _) in SEGMENT_FLAGS.iter().filter(|mark| mode & mark.0 != 0) {
-                into.record_namespace(name, id);
+            into.record_namespace(Property::IpcObject(&format!("{table} {id}")), object);
+            for &(_, property, _) in SEGMENT_FLAGS.iter().filter(|mark| mode & mark.0 != 0) {
+                into.record_namespace(property, id);
             }
         }
     }
@@ -48,6 +49,6 @@ pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
 /// Locks a System V shared memory segment or marks it for removal in the calling thread's IPC
 /// namespace, as `fact` (a property recorded before the dump) says. Ignores unrelated facts.
 pub(super) fn reapply(fact: &Fact<'_>) -> io::Result<()> {
-    let mark = SEGMENT_FLAGS.iter().find(|mark| mark.1 == fact.name);
+    let mark = SEGMENT_FLAGS.iter().find(|mark| mark.1 == fact.property);
     mark.map_or(Ok(()), |mark| control_segment(fact.numbers::<_, 1>()?[0], mark.2))
 }

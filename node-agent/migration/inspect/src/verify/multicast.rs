@@ -13,6 +13,7 @@ use rustix::net::netdevice::name_to_index;
 
 use super::Row;
 use super::options::Socket;
+use super::property::Property;
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use crate::proc::ProcDir;
 
@@ -81,7 +82,7 @@ pub(super) fn record(
             into.record(
                 Row::Multicast,
                 subject,
-                format_args!("{}%{}", group.address, group.interface),
+                Property::MulticastGroup(&format!("{}%{}", group.address, group.interface)),
                 filter,
             );
         }
@@ -90,7 +91,8 @@ pub(super) fn record(
 
 /// Rejoins a socket to a multicast group and restores its source filter.
 pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
-    let (address, interface) = fact.name.split_once('%').ok_or_else(|| fact.malformed())?;
+    let Property::MulticastGroup(name) = fact.property else { return Err(fact.malformed()) };
+    let (address, interface) = name.split_once('%').ok_or_else(|| fact.malformed())?;
     let group = MulticastGroup {
         address: address.parse().map_err(|_| fact.malformed())?,
         interface: interface.to_owned(),

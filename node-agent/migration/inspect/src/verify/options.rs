@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Row;
 use super::container::{Process, Side};
+use super::property::Property;
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 
 /// A socket option's name, number and default value as `int`s. An option with an empty default is
@@ -251,7 +252,7 @@ pub(super) fn record(socket: &Socket<'_>, subject: FactSubject, side: Side, into
     if let Ok(algorithm) = tcp_congestion(socket.fd)
         && (side == Side::Target || algorithm != DEFAULT_CONGESTION.trim())
     {
-        into.record(Row::SocketOptions, subject, CONGESTION, algorithm);
+        into.record(Row::SocketOptions, subject, Property::Kernel(CONGESTION), algorithm);
     }
 }
 
@@ -263,7 +264,7 @@ fn record_group(
 ) {
     for &spec @ (name, ..) in group.options {
         if let Some(value) = unusual(fd, group.level, spec) {
-            into.record(Row::SocketOptions, subject, name, join_values(value));
+            into.record(Row::SocketOptions, subject, Property::Kernel(name), join_values(value));
         }
     }
 }
@@ -275,17 +276,17 @@ fn unusual(fd: BorrowedFd<'_>, level: i32, spec @ (_, _, usual): OptionSpec) -> 
 
 /// Reapplies a socket option, unless CRIU has already restored it.
 pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
-    if fact.name == CONGESTION {
+    let Property::Kernel(name) = fact.property else { return Err(fact.malformed()) };
+    if name == CONGESTION {
         return Ok(set_tcp_congestion(fd, fact.value)?);
     }
 
     let mut all = all_groups();
-    let found = all.find_map(|group| {
-        Some((group.level, *group.options.iter().find(|spec| spec.0 == fact.name)?))
-    });
+    let found = all
+        .find_map(|group| Some((group.level, *group.options.iter().find(|spec| spec.0 == name)?)));
     let (level, spec) = found.ok_or_else(|| fact.malformed())?;
     let wanted = fact.list::<i32>()?;
-    if PRIVILEGED.contains(&fact.name) || read(fd, level, spec)? == wanted {
+    if PRIVILEGED.contains(&name) || read(fd, level, spec)? == wanted {
         return Ok(());
     }
 
@@ -338,9 +339,10 @@ mod tests {
                 );
 
                 let always =
-                    ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
+                    ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"]
+                        .map(Property::Kernel);
                 assert!(
-                    noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.name)),
+                    noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.property)),
                     "{noted:?}"
                 );
 

@@ -22,10 +22,8 @@ use dray_process::sys::socket;
 use super::Row;
 use super::container::Container;
 use super::options::Socket;
-use super::snapshot::{BACKLOG, Fact, FactSubject, Snapshot, join_values};
-
-const PEER: &str = "the peer (process, user, group)";
-const LISTENER: &str = "the listener (user, group)";
+use super::property::Property;
+use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 
 const PEER_CREDENTIALS: (i32, i32) = (libc::SOL_SOCKET, libc::SO_PEERCRED);
 
@@ -39,10 +37,15 @@ pub(super) fn record(
     into: &mut Snapshot,
 ) -> io::Result<()> {
     match credentials(socket.fd, container)? {
-        Some([_, user, group]) if socket.listens => {
-            into.record(Row::Peers, subject, LISTENER, join_values([user, group]))
+        Some([_, user, group]) if socket.listens => into.record(
+            Row::Peers,
+            subject,
+            Property::ListenerCredentials,
+            join_values([user, group]),
+        ),
+        Some(peer) => {
+            into.record(Row::Peers, subject, Property::PeerCredentials, join_values(peer))
         }
-        Some(peer) => into.record(Row::Peers, subject, PEER, join_values(peer)),
         None => {}
     }
     Ok(())
@@ -55,7 +58,8 @@ pub(super) fn restore_listener_credentials(
     had: &Snapshot,
     container: &Container,
 ) -> io::Result<()> {
-    for fact in had.facts(Row::Peers).filter(|fact| fact.name == LISTENER) {
+    for fact in had.facts(Row::Peers).filter(|fact| fact.property == Property::ListenerCredentials)
+    {
         let (FactSubject::Descriptor(_, fd), [user, group]) =
             (fact.subject, fact.numbers::<u64, 2>()?)
         else {
@@ -65,7 +69,7 @@ pub(super) fn restore_listener_credentials(
             continue;
         }
 
-        let backlog = had.value(Row::Sockets, fact.subject, BACKLOG).unwrap_or_default();
+        let backlog = had.value(Row::Sockets, fact.subject, Property::Backlog).unwrap_or_default();
         let [backlog] = Fact { value: backlog, ..fact }.numbers()?;
         let calls = [
             (libc::SYS_setresgid, [!0, group, !0]),
@@ -93,7 +97,7 @@ pub(super) fn restore_peer_credentials(
     cgroups: &[PathBuf],
 ) -> io::Result<()> {
     let mut overrides = None;
-    for fact in had.facts(Row::Peers).filter(|fact| fact.name == PEER) {
+    for fact in had.facts(Row::Peers).filter(|fact| fact.property == Property::PeerCredentials) {
         let socket = container.fetch(fact.subject)?;
         let peer = fact.numbers()?;
         if credentials(socket.as_fd(), container)? != Some(peer) {

@@ -24,10 +24,8 @@ use rustix::process::Pid;
 use rustix::thread::{CapabilitySet, CpuSet, capabilities, sched_setaffinity, set_capabilities};
 
 use super::container::{Container, directory};
-use super::inspect::namespaces::LINK;
-use super::inspect::objects::sockets::ERROR;
-use super::inspect::process::{COREDUMP_FILTER, LIMITS};
-use super::inspect::threads::{CPU_AFFINITY, IO_PRIORITY, TIMER_SLACK};
+use super::inspect::process::LIMITS;
+use super::property::Property;
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use super::watches::read_all_but;
 use super::{Row, ipc, multicast, options, timers};
@@ -61,7 +59,7 @@ pub(super) fn clamp_limits(mut had: Snapshot) -> Snapshot {
             had.record(
                 Row::Limits,
                 fact.subject,
-                fact.name,
+                fact.property,
                 join_values(limits.map(|limit| limit.min(most))),
             );
         }
@@ -76,7 +74,7 @@ pub(super) fn restore_personalities(had: &Snapshot, container: &Container) -> io
     /// `PER_LINUX32` and `UNAME26`, the only personality bits that the seccomp filter allows.
     const ALLOWED: u64 = 0x2_0008;
 
-    for fact in had.facts(Row::Scheduling).filter(|fact| fact.name == "personality") {
+    for fact in had.facts(Row::Scheduling).filter(|fact| fact.property == Property::Personality) {
         let wanted = u64::from_str_radix(fact.value, 16).map_err(|_| fact.malformed())? & ALLOWED;
         if wanted != 0 {
             let set = inject_syscalls(container.pid_of(fact.subject)?, |session| {
@@ -121,7 +119,11 @@ pub(super) fn reapply_all(
         });
 
         each(Row::Queues, &mut |fact| {
-            if fact.name == ERROR.1 { reset(resolver.descriptor(fact.subject)?) } else { Ok(()) }
+            if fact.property == Property::PendingError {
+                reset(resolver.descriptor(fact.subject)?)
+            } else {
+                Ok(())
+            }
         });
         each(Row::Namespaces, &mut |fact| {
             restore_dev_symlink(container.init, fact).and(ipc::reapply(fact))
@@ -186,7 +188,7 @@ impl SubjectResolver<'_> {
 fn resource(fact: &Fact<'_>) -> io::Result<u32> {
     (0..)
         .zip(LIMITS)
-        .find(|limit| limit.1 == fact.name)
+        .find(|limit| Property::Kernel(limit.1) == fact.property)
         .map(|limit| limit.0)
         .ok_or_else(|| fact.malformed())
 }
@@ -198,18 +200,18 @@ fn limit(pid: i32, fact: &Fact<'_>) -> io::Result<()> {
 }
 
 fn tune(tid: i32, fact: &Fact<'_>) -> io::Result<()> {
-    match fact.name {
-        CPU_AFFINITY => {
+    match fact.property {
+        Property::CpuAffinity => {
             let mut set = CpuSet::new();
             for number in fact.list()?.into_iter().filter(|number| *number < CpuSet::MAX_CPU) {
                 set.set(number);
             }
             Ok(sched_setaffinity(Pid::from_raw(tid), &set)?)
         }
-        IO_PRIORITY => sched::set_io_priority(tid, fact.numbers::<_, 1>()?[0]),
-        TIMER_SLACK => fs::write(format!("/proc/{tid}/{TIMER_SLACK}"), fact.value),
-        COREDUMP_FILTER => {
-            fs::write(format!("/proc/{tid}/{COREDUMP_FILTER}"), format!("0x{}", fact.value))
+        Property::IoPriority => sched::set_io_priority(tid, fact.numbers::<_, 1>()?[0]),
+        Property::TimerSlack => fs::write(format!("/proc/{tid}/timerslack_ns"), fact.value),
+        Property::CoredumpFilter => {
+            fs::write(format!("/proc/{tid}/coredump_filter"), format!("0x{}", fact.value))
         }
         _ => Err(fact.malformed()),
     }
@@ -228,8 +230,12 @@ fn restore_owner(fd: &OwnedFd, fact: &Fact<'_>, container: &Container) -> io::Re
 
 /// Recreates a symlink that the application created in `/dev`, as entrypoints do for `/dev/log`.
 fn restore_dev_symlink(init: i32, fact: &Fact<'_>) -> io::Result<()> {
-    let name = fact.name.strip_prefix("/dev/").filter(|name| !name.contains('/'));
-    let Some((name, target)) = name.zip(fact.value.strip_prefix(LINK)) else { return Ok(()) };
+    let Property::Symlink(path) = fact.property else { return Ok(()) };
+    let Some(name) = path.strip_prefix("/dev/").filter(|name| !name.contains('/')) else {
+        return Ok(());
+    };
+
+    let target = fact.value;
     let dev = directory(init, "/dev")?;
     match readlinkat(&dev, name, []) {
         Ok(present) if present.as_bytes() == target.as_bytes() => return Ok(()),

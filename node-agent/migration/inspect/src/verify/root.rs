@@ -9,14 +9,16 @@ use dray_process::ranges::PAGE_BYTES;
 
 use super::Row;
 use super::container::{Container, directory};
-use super::inspect::process::ROOT;
+use super::property::Property;
 use super::snapshot::{FactSubject, Snapshot};
 
 /// Makes the init process call chroot(2) again. It must still have all capabilities, as in CRIU's
 /// `post-restore` hook.
 pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
     let init = FactSubject::Process(container.id_of(container.init));
-    let Some(root) = had.value(Row::Directories, init, ROOT).filter(|root| *root != "/") else {
+    let Some(root) =
+        had.value(Row::Directories, init, Property::RootDirectory).filter(|root| *root != "/")
+    else {
         return Ok(());
     };
 

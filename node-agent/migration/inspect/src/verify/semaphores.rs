@@ -10,9 +10,8 @@ use dray_process::kernel::{KernelThread, SemaphoreAdjustment};
 
 use super::Row;
 use super::container::Container;
+use super::property::Property;
 use super::snapshot::{FactSubject, Snapshot};
-
-const ADJUSTMENT: &str = "set, semaphore and amount of a SEM_UNDO adjustment";
 
 /// The flags of `struct sembuf`.
 const IPC_NOWAIT: i16 = 0o4000;
@@ -46,7 +45,12 @@ pub(super) fn record(container: &Container, into: &mut Snapshot) -> io::Result<(
 
             for SemaphoreAdjustment { set, index, amount } in adjustments {
                 let value = format_args!("{set} {index} {amount}");
-                into.record(Row::Locks, FactSubject::Process(process.id), ADJUSTMENT, value);
+                into.record(
+                    Row::Locks,
+                    FactSubject::Process(process.id),
+                    Property::SemaphoreAdjustment,
+                    value,
+                );
             }
         }
     }
@@ -71,7 +75,8 @@ fn set_sizes() -> io::Result<BTreeMap<u32, u16>> {
 
 /// Makes each process recreate its adjustments. Call this in CRIU's `post-restore` hook.
 pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
-    for fact in had.facts(Row::Locks).filter(|fact| fact.name == ADJUSTMENT) {
+    for fact in had.facts(Row::Locks).filter(|fact| fact.property == Property::SemaphoreAdjustment)
+    {
         let [set, index, amount]: [i32; 3] = fact.numbers()?;
         let adjustment = SemaphoreAdjustment {
             set: set.cast_unsigned(),

@@ -3,8 +3,9 @@
 //! snapshot file.
 //!
 //! Facts are text, use IDs as seen inside the container, and contain nothing specific to a node.
-//! **Their exact wording is part of the protocol**, because agents of different versions compare
-//! them. Adding a category or fact requires a new transfer protocol version.
+//! The keys of their [`Property`] and the format of their values are part of the protocol, because
+//! agents of different versions compare them. Adding a category or property requires a new transfer
+//! protocol version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
@@ -16,14 +17,9 @@ use dray_process::vmas::VM_FLAG_NAMES;
 use serde::{Deserialize, Serialize};
 
 use super::Row;
+use super::property::Property;
 use crate::proc::ProcDir;
 use crate::validation::AddedRestriction;
-
-/// The names under which a thread's name and a file descriptor's symlink target are recorded.
-pub(super) const NAME: &str = "name";
-pub(super) const OBJECT: &str = "object";
-
-pub(super) const BACKLOG: &str = "the backlog";
 
 /// Maximum number of characters of a recorded property's name or value to show in an error message.
 const SHOWN_CHARACTERS_MAX: usize = 100;
@@ -43,7 +39,7 @@ pub(super) enum FactSubject {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fact<'a> {
     pub(super) subject: FactSubject,
-    pub(super) name: &'a str,
+    pub(super) property: Property<'a>,
     pub(super) value: &'a str,
 }
 
@@ -52,34 +48,34 @@ pub(super) struct Fact<'a> {
 pub(super) struct Difference<'a> {
     pub(super) row: Row,
     pub(super) subject: FactSubject,
-    name: &'a str,
+    property: Property<'a>,
     was: &'a str,
     is: Option<&'a str>,
 }
 
 /// All recorded properties (facts) of a container's kernel state. They are stored as lines of
-/// tab-separated name and value, so that comparing a thousand equal facts takes one string
+/// tab-separated key and value, so that comparing a thousand equal facts takes one string
 /// comparison.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Snapshot(BTreeMap<(Row, FactSubject), String>);
 
 impl Snapshot {
-    /// Records one property of the container's state. Neither `name` nor `value` may contain a
-    /// newline, and `name` must not contain a tab.
+    /// Records one property of the container's state. `value` must not contain a newline.
     pub(super) fn record(
         &mut self,
         row: Row,
         subject: FactSubject,
-        name: impl Display,
+        property: Property<'_>,
         value: impl Display,
     ) {
-        let _strings_take_everything =
-            writeln!(self.0.entry((row, subject)).or_default(), "{name}\t{value}");
+        let lines = self.0.entry((row, subject)).or_default();
+        property.encode(lines);
+        let _strings_take_everything = writeln!(lines, "\t{value}");
     }
 
     /// Records a property of the container's namespaces.
-    pub(super) fn record_namespace(&mut self, name: impl Display, value: impl Display) {
-        self.record(Row::Namespaces, FactSubject::Container, name, value);
+    pub(super) fn record_namespace(&mut self, property: Property<'_>, value: impl Display) {
+        self.record(Row::Namespaces, FactSubject::Container, property, value);
     }
 
     pub(super) fn merge(&mut self, other: Self) {
@@ -95,7 +91,11 @@ impl Snapshot {
             .range((row, FactSubject::Container)..)
             .take_while(move |((of, _), _)| *of == row);
         entries.flat_map(|(&(_, subject), lines)| {
-            pairs(lines).map(move |(name, value)| Fact { subject, name, value })
+            pairs(lines).map(move |(key, value)| Fact {
+                subject,
+                property: Property::decode(key),
+                value,
+            })
         })
     }
 
@@ -105,8 +105,15 @@ impl Snapshot {
         Self(self.0.extract_if(.., |(of, _), _| *of == row).collect())
     }
 
-    pub(super) fn value(&self, row: Row, subject: FactSubject, name: &str) -> Option<&str> {
-        pairs(self.0.get(&(row, subject))?).find(|pair| pair.0 == name).map(|pair| pair.1)
+    pub(super) fn value(
+        &self,
+        row: Row,
+        subject: FactSubject,
+        property: Property<'_>,
+    ) -> Option<&str> {
+        pairs(self.0.get(&(row, subject))?)
+            .find(|pair| Property::decode(pair.0) == property)
+            .map(|pair| pair.1)
     }
 
     /// Returns the recorded container properties that are missing or different in `other`. Extra
@@ -127,12 +134,12 @@ impl Snapshot {
             let instead: BTreeMap<&str, &str> = has.difference(&had).copied().collect();
             let lost = had.difference(&has);
 
-            lost.map(|&(name, was)| Difference {
+            lost.map(|&(key, was)| Difference {
                 row,
                 subject,
-                name,
+                property: Property::decode(key),
                 was,
-                is: instead.get(name).copied(),
+                is: instead.get(key).copied(),
             })
             .collect::<Vec<_>>()
         })
@@ -142,10 +149,14 @@ impl Snapshot {
     /// options of process 7 (nginx), descriptor 5 (socket): TCP_USER_TIMEOUT was 30000 and would be
     /// lost`.
     pub(super) fn describe(&self, difference: &Difference<'_>) -> String {
-        let Difference { row, subject, name, was, is } = *difference;
-        let lookup = |row, subject, name| sanitize(self.value(row, subject, name).unwrap_or("?"));
+        let Difference { row, subject, property, was, is } = *difference;
+        let lookup =
+            |row, subject, property| sanitize(self.value(row, subject, property).unwrap_or("?"));
         let process = |id| {
-            format!("process {id} ({})", lookup(Row::Names, FactSubject::Thread(id, id), NAME))
+            format!(
+                "process {id} ({})",
+                lookup(Row::Names, FactSubject::Thread(id, id), Property::ThreadName)
+            )
         };
 
         let who = match subject {
@@ -158,14 +169,14 @@ impl Snapshot {
                 format!(
                     "{}, descriptor {fd} ({})",
                     process(id),
-                    lookup(Row::Descriptors, subject, OBJECT)
+                    lookup(Row::Descriptors, subject, Property::Object)
                 )
             }
         };
 
         format!(
             "{row} of {who}: {} was {} and would be {}",
-            sanitize(name),
+            sanitize(&property.to_string()),
             sanitize(was),
             sanitize(is.unwrap_or("lost"))
         )
@@ -189,11 +200,13 @@ impl Difference<'_> {
 
         let micros = |value| {
             let [seconds, _, micros, _] =
-                Fact { subject: self.subject, name: self.name, value }.numbers::<i32, 4>().ok()?;
+                Fact { subject: self.subject, property: self.property, value }
+                    .numbers::<i32, 4>()
+                    .ok()?;
             Some(i64::from(seconds) * 1_000_000 + i64::from(micros))
         };
 
-        matches!(self.name, "SO_RCVTIMEO" | "SO_SNDTIMEO")
+        matches!(self.property, Property::Kernel("SO_RCVTIMEO" | "SO_SNDTIMEO"))
             && micros(self.was)
                 .zip(self.is.and_then(micros))
                 .is_some_and(|(was, is)| (0..TICK_US_MAX).contains(&(is - was)))
@@ -218,7 +231,7 @@ impl Difference<'_> {
         let numbers = || [Some(self.was), self.is].map(|text| text?.parse::<u64>().ok());
         match restriction {
             AddedRestriction::SeccompFilter => {
-                self.name == "Seccomp_filters"
+                self.property == Property::Kernel("Seccomp_filters")
                     && matches!(numbers(), [Some(was), Some(is)] if is > was)
             }
             AddedRestriction::MaskedOrReadOnly(_) => false,
@@ -243,7 +256,7 @@ impl Fact<'_> {
     pub(super) fn malformed(&self) -> io::Error {
         io::Error::other(format!(
             "invalid value for {} in the container state recorded before the dump: {}",
-            sanitize(self.name),
+            sanitize(&self.property.to_string()),
             sanitize(self.value)
         ))
     }
@@ -282,9 +295,14 @@ mod tests {
     fn check(had: &[(&str, &str)], has: &[(&str, &str)], expected: &[&str]) {
         let [had, has] = [had, has].map(|facts| {
             let mut snapshot = Snapshot::default();
-            snapshot.record(Row::Names, FactSubject::Thread(7, 7), NAME, "db");
+            snapshot.record(Row::Names, FactSubject::Thread(7, 7), Property::ThreadName, "db");
             for (name, value) in facts.iter() {
-                snapshot.record(Row::Limits, FactSubject::Process(7), name, value);
+                snapshot.record(
+                    Row::Limits,
+                    FactSubject::Process(7),
+                    Property::Kernel(name),
+                    value,
+                );
             }
             snapshot
         });
@@ -299,10 +317,10 @@ mod tests {
     fn timeout_may_round_up_by_one_tick() {
         let row = Row::SocketOptions;
         let subject = FactSubject::Container;
-        let name = "SO_RCVTIMEO";
+        let property = Property::Kernel("SO_RCVTIMEO");
         let was = "0 0 999000 0";
         let afterwards = [Some("1 0 0 0"), Some("1 0 9000 0"), Some("0 0 996000 0"), None];
-        let is_rounding = |is| Difference { row, subject, name, was, is }.is_rounding();
+        let is_rounding = |is| Difference { row, subject, property, was, is }.is_rounding();
         assert_eq!(afterwards.map(is_rounding), [true, false, false, false]);
     }
 

@@ -23,16 +23,15 @@ use rustix::fs::{AtFlags, Dir, FileType, Stat, fstat, statat};
 
 use super::Row;
 use super::container::{Container, directory};
+use super::property::Property;
 use super::snapshot::{Fact, FactSubject, Snapshot};
 use crate::proc::ProcDir;
-
-const FILE: &str = "its file";
 
 pub(super) fn record(socket: BorrowedFd<'_>, subject: FactSubject, init: i32, into: &mut Snapshot) {
     // An abstract socket has no file.
     if let Ok((path, names)) = file(socket, init) {
-        into.record(Row::Sockets, subject, FILE, path);
-        into.record(Row::Sockets, subject, "the number of its file's names", names);
+        into.record(Row::Sockets, subject, Property::SocketFile, path);
+        into.record(Row::Sockets, subject, Property::SocketFileLinks, names);
     }
 }
 
@@ -127,7 +126,9 @@ pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result
 }
 
 fn named(snapshot: &Snapshot) -> impl Iterator<Item = Fact<'_>> {
-    snapshot.facts(Row::Sockets).filter(|fact| fact.name == FILE && fact.value.starts_with('/'))
+    snapshot
+        .facts(Row::Sockets)
+        .filter(|fact| fact.property == Property::SocketFile && fact.value.starts_with('/'))
 }
 
 /// Returns the current path and metadata of the file that a socket was bound to.

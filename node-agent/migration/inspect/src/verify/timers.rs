@@ -14,9 +14,9 @@ use rustix::event::PollFlags;
 use super::Row;
 use super::container::Side;
 use super::poll::events;
+use super::property::Property;
 use super::snapshot::{Fact, FactSubject, Snapshot};
 
-const STATE: &str = "the timer";
 const REPEATING: &str = "repeating";
 const DISARMED: &str = "disarmed";
 
@@ -37,9 +37,9 @@ pub(super) fn record(
     let wait =
         if side == Side::Source || interval != NEVER { TICK_DELAY_MAX } else { Duration::ZERO };
     if left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty() {
-        into.record(Row::Timers, subject, STATE, DISARMED);
+        into.record(Row::Timers, subject, Property::TimerState, DISARMED);
     } else if interval != NEVER {
-        into.record(Row::Timers, subject, STATE, REPEATING);
+        into.record(Row::Timers, subject, Property::TimerState, REPEATING);
     }
 
     Ok(())
@@ -47,7 +47,7 @@ pub(super) fn record(
 
 /// Returns whether this recorded property is a timerfd's armed state, which [`reapply`] restores.
 pub(super) fn can_reapply(fact: &Fact<'_>) -> bool {
-    fact.name == STATE
+    fact.property == Property::TimerState
 }
 
 pub(super) fn reapply(fd: &OwnedFd, fact: &Fact<'_>) -> io::Result<()> {

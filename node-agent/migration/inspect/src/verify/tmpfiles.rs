@@ -23,11 +23,9 @@ use rustix::io::Errno;
 
 use super::Row;
 use super::container::{Container, Process, directory};
+use super::property::Property;
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
-
-const LINKABLE: &str = "linking the O_TMPFILE";
-pub(super) const IN_FLIGHT: &str = "the number of descriptors in unread messages";
 
 /// A device and an inode number.
 type FileId = (u64, u64);
@@ -46,7 +44,7 @@ pub(super) fn record(process: Process, fd: i32, into: &mut Snapshot) -> io::Resu
         into.record(
             Row::Descriptors,
             FactSubject::Descriptor(process.id, fd),
-            LINKABLE,
+            Property::Linkable,
             "possible",
         );
     }
@@ -57,7 +55,9 @@ pub(super) fn record(process: Process, fd: i32, into: &mut Snapshot) -> io::Resu
 /// Replaces the files that were linkable. Call this in CRIU's `post-restore` hook.
 pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
     let files = linkable_files(had, container)?;
-    if files.is_empty() || had.facts(Row::Queues).any(|fact| fact.name == IN_FLIGHT) {
+    if files.is_empty()
+        || had.facts(Row::Queues).any(|fact| fact.property == Property::UnreadDescriptors)
+    {
         return Ok(());
     }
 
@@ -78,7 +78,7 @@ fn linkable_files(
     container: &Container,
 ) -> io::Result<BTreeMap<FileId, Vec<Holder>>> {
     let mut files = BTreeMap::<FileId, Vec<Holder>>::new();
-    for fact in had.facts(Row::Descriptors).filter(|fact| fact.name == LINKABLE) {
+    for fact in had.facts(Row::Descriptors).filter(|fact| fact.property == Property::Linkable) {
         let FactSubject::Descriptor(_, fd) = fact.subject else { return Err(fact.malformed()) };
         let pid = container.pid_of(fact.subject)?;
 

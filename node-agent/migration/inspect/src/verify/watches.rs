@@ -14,10 +14,9 @@ use rustix::io::ioctl_fionread;
 
 use super::Row;
 use super::container::{Container, directory};
+use super::property::Property;
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
-
-const WATCH: &str = "number and inode of a watch";
 
 /// A line of an inotify descriptor's `fdinfo`.
 #[derive(Clone, Copy)]
@@ -36,7 +35,12 @@ pub(super) fn record(
 ) {
     for Watch { number, device, inode, .. } in fdinfo.lines().filter_map(Watch::parse) {
         if container.compares_inodes_on(device) {
-            into.record(Row::Inodes, subject, WATCH, format_args!("{number} {inode}"));
+            into.record(
+                Row::Inodes,
+                subject,
+                Property::WatchedInode,
+                format_args!("{number} {inode}"),
+            );
         }
     }
 }
@@ -44,7 +48,7 @@ pub(super) fn record(
 /// Corrects the watches that are on another inode. Call this in CRIU's `post-restore` hook.
 pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
     let mut expected = BTreeMap::<FactSubject, BTreeMap<u64, u64>>::new();
-    for fact in had.facts(Row::Inodes).filter(|fact| fact.name == WATCH) {
+    for fact in had.facts(Row::Inodes).filter(|fact| fact.property == Property::WatchedInode) {
         let [number, inode] = fact.numbers()?;
         expected.entry(fact.subject).or_default().insert(number, inode);
     }

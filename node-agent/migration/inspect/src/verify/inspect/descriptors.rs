@@ -10,8 +10,8 @@ use super::objects::{OpenObject, ProcessFd};
 use crate::directory::DirectoryPosition;
 use crate::proc::ProcDir;
 use crate::verify::container::{Container, Process};
-use crate::verify::directories::{END, POSITION};
-use crate::verify::snapshot::{FactSubject, OBJECT, Snapshot};
+use crate::verify::property::Property;
+use crate::verify::snapshot::{FactSubject, Snapshot};
 use crate::verify::{Row, tmpfiles, watches};
 
 /// The open(2) flags that remain meaningful after a file is opened.
@@ -54,7 +54,7 @@ pub(super) fn record(
         into.record(
             Row::Descriptors,
             holder.subject(),
-            OBJECT,
+            Property::Object,
             numbered.or(namespace.as_deref()).unwrap_or(&link),
         );
 
@@ -72,7 +72,8 @@ pub(super) fn record(
         let info = infos.read(&name)?;
         let stat = links.stat(&name)?;
         let file = OpenFile { link: &link, stat: &stat, info: &info };
-        into.record(Row::Descriptors, holder.subject(), POSITION, file.position(process, fd)?);
+        let (property, value) = file.position(process, fd)?;
+        into.record(Row::Descriptors, holder.subject(), property, value);
         file.record_inodes(container, holder.subject(), into);
         if record_fdinfo(holder.subject(), &info, lasting, into) & libc::O_PATH == 0 {
             objects.extend(OpenObject::of(holder, &link, &info, stat));
@@ -90,16 +91,16 @@ struct OpenFile<'a> {
 }
 
 impl OpenFile<'_> {
-    fn position(&self, process: Process, fd: i32) -> io::Result<&str> {
+    fn position(&self, process: Process, fd: i32) -> io::Result<(Property<'_>, &str)> {
         let offset =
             self.info.lines().find_map(|line| line.strip_prefix("pos:")).unwrap_or_default().trim();
         if !FileType::from_raw_mode(self.stat.st_mode).is_dir() {
-            return Ok(offset);
+            return Ok((Property::Position, offset));
         }
 
         match DirectoryPosition::of(process.pid, fd, self.info)? {
-            DirectoryPosition::Portable => Ok(offset),
-            DirectoryPosition::End => Ok(END),
+            DirectoryPosition::Portable => Ok((Property::Position, offset)),
+            DirectoryPosition::End => Ok((Property::DirectoryEnd, "reached")),
             DirectoryPosition::Midway => Err(io::Error::other(format!(
                 "process {} is in the middle of reading the directory {}: try again",
                 process.id, self.link
@@ -111,7 +112,7 @@ impl OpenFile<'_> {
         if self.link.starts_with('/')
             && let Some(inode) = container.compared_inode(self.link, self.stat)
         {
-            into.record(Row::Inodes, subject, "the inode number", inode);
+            into.record(Row::Inodes, subject, Property::InodeNumber, inode);
         }
 
         watches::record(container, subject, self.info, into);
@@ -130,30 +131,33 @@ fn namespace(dir: &ProcDir, link: &str) -> Option<String> {
 fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snapshot) -> i32 {
     let mut flags = 0;
     for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
+        let field = Property::Kernel(name);
         let value = value.trim();
         match name {
             "flags" => {
                 flags = i32::from_str_radix(value, 8).unwrap_or(0) & lasting;
-                into.record(
-                    Row::Descriptors,
-                    subject,
-                    "the set of flags",
-                    format_args!("0{flags:o}"),
-                );
+                into.record(Row::Descriptors, subject, Property::Flags, format_args!("0{flags:o}"));
             }
-            "lock" => LockEntry::parse(value)
-                .iter()
-                .for_each(|held| into.record(Row::Locks, subject, held.lock, "held")),
-            "eventfd-count" | "sigmask" => into.record(Row::Events, subject, name, value),
+            "lock" => {
+                if let Some(held) = LockEntry::parse(value) {
+                    into.record(
+                        Row::Locks,
+                        subject,
+                        Property::Lock(&held.lock.to_string()),
+                        "held",
+                    );
+                }
+            }
+            "eventfd-count" | "sigmask" => into.record(Row::Events, subject, field, value),
             // Older kernels don't report this field, so record it only when it is set.
-            "eventfd-semaphore" if value != "0" => into.record(Row::Events, subject, name, value),
+            "eventfd-semaphore" if value != "0" => into.record(Row::Events, subject, field, value),
             "scm_fds" if value != "0" => {
-                into.record(Row::Queues, subject, tmpfiles::IN_FLIGHT, value)
+                into.record(Row::Queues, subject, Property::UnreadDescriptors, value)
             }
             "tfd" => record_epoll(subject, value, into),
             "inotify wd" => record_inotify(subject, value, into),
-            "clockid" | "it_interval" => into.record(Row::Timers, subject, name, value),
-            "tty-index" => into.record(Row::Terminals, subject, name, value),
+            "clockid" | "it_interval" => into.record(Row::Timers, subject, field, value),
+            "tty-index" => into.record(Row::Terminals, subject, field, value),
             _ => {}
         }
     }
@@ -167,12 +171,7 @@ fn record_epoll(subject: FactSubject, watch: &str, into: &mut Snapshot) {
     let mut values = watch.split_ascii_whitespace().skip(2).step_by(2);
     let events = values.next().and_then(|events| u32::from_str_radix(events, 16).ok()).unwrap_or(0);
     let data = values.next().unwrap_or_default();
-    into.record(
-        Row::Events,
-        subject,
-        format_args!("the watch with data {data}"),
-        events & !ALWAYS_WATCHED,
-    );
+    into.record(Row::Events, subject, Property::EpollWatch(data), events & !ALWAYS_WATCHED);
 }
 
 /// Records an inotify watch from a line like `3 ino:9e7e sdev:800013 mask:800afce ignored_mask:0`.
@@ -186,7 +185,7 @@ fn record_inotify(subject: FactSubject, watch: &str, into: &mut Snapshot) {
     into.record(
         Row::Events,
         subject,
-        format_args!("watch {number}"),
+        Property::InotifyWatch(number),
         format_args!("mask {mask:x}"),
     );
 }

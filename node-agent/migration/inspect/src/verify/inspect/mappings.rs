@@ -13,6 +13,7 @@ use rustix::fs::Stat;
 use crate::proc::ProcDir;
 use crate::verify::Row;
 use crate::verify::container::{Container, Process, Side};
+use crate::verify::property::Property;
 use crate::verify::snapshot::{FactSubject, Snapshot};
 
 /// The `VmFlags` that an application sets through mmap(2), mlock(2) and madvise(2) and relies on.
@@ -57,7 +58,7 @@ pub(super) fn record(
         into.record(
             Row::Inodes,
             FactSubject::Process(process.id),
-            format_args!("inode {inode}"),
+            Property::MappedInode(&inode.to_string()),
             "mapped",
         );
     }
@@ -66,7 +67,7 @@ pub(super) fn record(
         into.record(
             Row::Mappings,
             FactSubject::Process(process.id),
-            format_args!("below {:x}", mapping.end),
+            Property::Mapping(&format!("{:x}", mapping.end)),
             &mapping,
         );
     }

@@ -8,6 +8,7 @@ use rustix::fs::{Dir, FileType, readlinkat};
 
 use crate::proc::mountinfo;
 use crate::verify::container::{Container, directory};
+use crate::verify::property::Property;
 use crate::verify::snapshot::{Snapshot, join_values};
 use crate::verify::{ipc, semaphores};
 
@@ -18,8 +19,6 @@ const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
 /// message queues.
 const UNTRANSFERRED_DIRS: [&str; 2] = ["/dev", "/dev/mqueue"];
 const FILES_MAX: usize = 1000;
-
-pub(in crate::verify) const LINK: &str = "a link to ";
 
 /// Records the container's mounts, `/dev` entries, hostname and System V objects. The calling
 /// thread stays in the container's IPC and UTS namespaces, so it must exit afterwards.
@@ -34,7 +33,7 @@ pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
 
     ipc::enter(container.init)?;
     let host = nix::unistd::gethostname()?;
-    seen.record_namespace("the host name", host.as_encoded_bytes().escape_ascii());
+    seen.record_namespace(Property::HostName, host.as_encoded_bytes().escape_ascii());
     ipc::record(&mut seen)?;
     semaphores::record(container, &mut seen)?;
 
@@ -45,26 +44,23 @@ fn record_mounts(mountinfo: &str, into: &mut Snapshot) {
     for MountEntry { point, options, .. } in mounts(mountinfo) {
         let flags = join_values(options.split(',').filter(|option| MOUNT_FLAGS.contains(option)));
         let point = point.as_os_str().as_encoded_bytes().escape_ascii();
-        into.record_namespace(format_args!("the mount at {point}"), flags);
+        into.record_namespace(Property::Mount(&point.to_string()), flags);
     }
 }
 
 fn record_files(path: &str, dir: &OwnedFd, into: &mut Snapshot) -> io::Result<()> {
     for entry in Dir::read_from(dir)?.take(FILES_MAX) {
         let entry = entry?;
-        let what = match entry.file_type() {
+        let path = format!("{path}/{}", entry.file_name().to_bytes().escape_ascii());
+        match entry.file_type() {
             FileType::Symlink => {
-                format!(
-                    "{LINK}{}",
-                    readlinkat(dir, entry.file_name(), [])?.as_bytes().escape_ascii()
-                )
+                let target = readlinkat(dir, entry.file_name(), [])?;
+                into.record_namespace(Property::Symlink(&path), target.as_bytes().escape_ascii());
             }
             // CRIU rebinds the sockets that are in use.
-            FileType::Socket => continue,
-            _ => "there".to_owned(),
-        };
-        let name = entry.file_name().to_bytes().escape_ascii();
-        into.record_namespace(format_args!("{path}/{name}"), what);
+            FileType::Socket => {}
+            _ => into.record_namespace(Property::File(&path), "there"),
+        }
     }
 
     Ok(())

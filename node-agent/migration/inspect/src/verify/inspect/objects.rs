@@ -19,11 +19,12 @@ use crate::preflight::diag::{UnixSocket, unix_sockets};
 use crate::verify::container::Container;
 use crate::verify::multicast::{self, MulticastGroup};
 use crate::verify::poll::events;
+use crate::verify::property::Property;
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
 use crate::verify::{Row, timers};
 
-pub(in crate::verify) const INPUT_IS_OPEN: (&str, &str) = ("the input", "open");
-pub(super) const UNREAD_BYTES: &str = "the number of unread bytes";
+/// The value of [`Property::PipeInput`] for a pipe that reports no hangup.
+pub(in crate::verify) const PIPE_IS_OPEN: &str = "open";
 
 /// The major number of pseudoterminal slaves, followed by the major and minor number of
 /// `/dev/ptmx`.
@@ -136,7 +137,7 @@ pub(super) fn record(
             container.groups.inside(stat.st_gid),
             stat.st_mode & 0o777,
         ];
-        into.record(Row::Owners, subject, "user, group and mode", join_values(owner));
+        into.record(Row::Owners, subject, Property::Owner, join_values(owner));
     }
 
     match object.kind {
@@ -144,16 +145,21 @@ pub(super) fn record(
         // Skip the stdio pipes, which the shim drains and fills.
         ObjectKind::Pipe if context.stdio.contains(&Some(stat.st_ino)) => {}
         ObjectKind::Pipe => {
-            into.record(Row::Queues, subject, "the capacity", fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?);
-            into.record(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(&fd)?);
+            into.record(
+                Row::Queues,
+                subject,
+                Property::PipeCapacity,
+                fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?,
+            );
+            into.record(Row::Queues, subject, Property::UnreadBytes, ioctl_fionread(&fd)?);
             let has_ended =
                 events(fd.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
 
             into.record(
                 Row::Queues,
                 subject,
-                INPUT_IS_OPEN.0,
-                if has_ended { "ended" } else { INPUT_IS_OPEN.1 },
+                Property::PipeInput,
+                if has_ended { "ended" } else { PIPE_IS_OPEN },
             );
         }
         ObjectKind::Timer { is_absolute } => {
@@ -161,17 +167,17 @@ pub(super) fn record(
         }
         ObjectKind::Terminal => record_terminal(subject, &fd, into),
         ObjectKind::Deleted => {
-            into.record(Row::Descriptors, subject, "the size", stat.st_size);
+            into.record(Row::Descriptors, subject, Property::Size, stat.st_size);
             // Only a memfd has seals.
             into.record(
                 Row::Descriptors,
                 subject,
-                "the set of seals",
+                Property::Seals,
                 fcntl_get_seals(&fd).map_or(0, |set| set.bits()),
             );
         }
         ObjectKind::Inotify if ioctl_fionread(&fd)? > 0 => {
-            into.record(Row::UnreadEvents, subject, "an event", "unread")
+            into.record(Row::UnreadEvents, subject, Property::UnreadEvent, "unread")
         }
         ObjectKind::Inotify => {}
     }
@@ -189,12 +195,12 @@ fn record_terminal(subject: FactSubject, terminal: &OwnedFd, into: &mut Snapshot
         modes.control_modes.bits(),
         modes.local_modes.bits(),
     ];
-    into.record(Row::Terminals, subject, "the set of modes", join_values(bits));
+    into.record(Row::Terminals, subject, Property::TerminalModes, join_values(bits));
 
     into.record(
         Row::Terminals,
         subject,
-        "the size",
+        Property::Size,
         format_args!("{}x{}", size.ws_col, size.ws_row),
     );
 }

@@ -7,10 +7,8 @@ use dray_process::sys::sched;
 use crate::proc::{Fields, ProcDir};
 use crate::verify::Row;
 use crate::verify::container::{Container, Process};
+use crate::verify::property::Property;
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
-
-pub(in crate::verify) const ROOT: &str = "the root directory";
-pub(in crate::verify) const COREDUMP_FILTER: &str = "coredump_filter";
 
 /// The default `coredump_filter` (core(5)).
 const DEFAULT_COREDUMP_FILTER: &str = "00000033";
@@ -48,23 +46,26 @@ pub(super) fn record(
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let subject = FactSubject::Process(process.id);
-    into.record(Row::Directories, subject, "the working directory", dir.link("cwd")?);
-    into.record(Row::Directories, subject, ROOT, dir.link("root")?);
-    into.record(Row::Names, subject, "the program", dir.mapped("exe")?.0);
-    for name in ["oom_score_adj", "personality"] {
-        into.record(Row::Scheduling, subject, name, dir.read(name)?.trim());
+    into.record(Row::Directories, subject, Property::WorkingDirectory, dir.link("cwd")?);
+    into.record(Row::Directories, subject, Property::RootDirectory, dir.link("root")?);
+    into.record(Row::Names, subject, Property::Program, dir.mapped("exe")?.0);
+    for (file, property) in [
+        ("oom_score_adj", Property::Kernel("oom_score_adj")),
+        ("personality", Property::Personality),
+    ] {
+        into.record(Row::Scheduling, subject, property, dir.read(file)?.trim());
     }
 
     // The file doesn't exist on kernels without core dump support.
     if let Some(filter) =
-        dir.read(COREDUMP_FILTER).ok().filter(|filter| filter.trim() != DEFAULT_COREDUMP_FILTER)
+        dir.read("coredump_filter").ok().filter(|filter| filter.trim() != DEFAULT_COREDUMP_FILTER)
     {
-        into.record(Row::Tuning, subject, COREDUMP_FILTER, filter.trim());
+        into.record(Row::Tuning, subject, Property::CoredumpFilter, filter.trim());
     }
 
     for (resource, name) in (0..).zip(LIMITS) {
         let [soft, hard] = sched::limit(process.pid, resource, None)?;
-        into.record(Row::Limits, subject, name, format_args!("{soft} {hard}"));
+        into.record(Row::Limits, subject, Property::Kernel(name), format_args!("{soft} {hard}"));
     }
 
     record_stat(container, subject, &dir.read("stat")?, into);
@@ -74,19 +75,14 @@ pub(super) fn record(
 
 fn record_stat(container: &Container, subject: FactSubject, stat: &str, into: &mut Snapshot) {
     let field = stat_fields(stat);
-    into.record(Row::Terminals, subject, "the controlling terminal", field(TERMINAL));
+    into.record(Row::Terminals, subject, Property::ControllingTerminal, field(TERMINAL));
     let foreground = container.id_of(field(FOREGROUND).parse().unwrap_or(0));
     // The foreground job may have just exited.
     if foreground != 0 {
-        into.record(Row::Terminals, subject, "the group in the foreground", foreground);
+        into.record(Row::Terminals, subject, Property::ForegroundGroup, foreground);
     }
 
-    into.record(
-        Row::Mappings,
-        subject,
-        "the place of code, data and arguments",
-        join_values(LAYOUT.map(field)),
-    );
+    into.record(Row::Mappings, subject, Property::MemoryLayout, join_values(LAYOUT.map(field)));
 }
 
 /// Returns a function that looks up a field of `/proc/PID/stat` by its number.
@@ -104,7 +100,7 @@ fn record_timers(subject: FactSubject, timers: &str, into: &mut Snapshot) {
         into.record(
             Row::Timers,
             subject,
-            format_args!("timer {id}"),
+            Property::PosixTimer(id),
             format_args!("{signal}, {notify}, {clock}"),
         );
     }
@@ -125,7 +121,7 @@ fn record_children(
         children.extend(listed.split_ascii_whitespace().flat_map(str::parse::<i32>));
     }
 
-    into.record(Row::Processes, subject, "the number of children", children.len());
+    into.record(Row::Processes, subject, Property::ChildCount, children.len());
     for child in children {
         if container.id_of(child) == 0 {
             record_exit_status(subject, &ProcDir::of(child)?, into)?;
@@ -152,6 +148,6 @@ fn record_exit_status(parent: FactSubject, child: &ProcDir, into: &mut Snapshot)
     };
 
     let id = fields.innermost("NSpid");
-    into.record(Row::Processes, parent, format_args!("the exit status of child {id}"), value);
+    into.record(Row::Processes, parent, Property::ChildExitStatus(&id.to_string()), value);
     Ok(())
 }

@@ -10,11 +10,8 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 use crate::proc::{Fields, ProcDir};
 use crate::verify::Row;
 use crate::verify::container::{Container, IdMap, Process, Side};
-use crate::verify::snapshot::{FactSubject, NAME, Snapshot, join_values};
-
-pub(in crate::verify) const CPU_AFFINITY: &str = "the CPU affinity";
-pub(in crate::verify) const IO_PRIORITY: &str = "the I/O priority";
-pub(in crate::verify) const TIMER_SLACK: &str = "timerslack_ns";
+use crate::verify::property::Property;
+use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
 
 /// The default timer slack of a thread.
 const DEFAULT_TIMER_SLACK_NS: &str = "50000";
@@ -68,12 +65,12 @@ pub(super) fn record(
         let subject = FactSubject::Thread(process.id, status.innermost("NSpid"));
         record_status(container, subject, &status, into)?;
         if container.side == Side::Target || !is_in_sigmask_syscall(&dir)? {
-            into.record(Row::Signals, subject, "SigBlk", status.get("SigBlk"));
+            into.record(Row::Signals, subject, Property::Kernel("SigBlk"), status.get("SigBlk"));
         }
 
         let cpus = sched_getaffinity(Pid::from_raw(tid))?;
         if container.side == Side::Target || cpus != all_cpus {
-            into.record(Row::Tuning, subject, CPU_AFFINITY, join_values(members(&cpus)));
+            into.record(Row::Tuning, subject, Property::CpuAffinity, join_values(members(&cpus)));
         }
 
         record_scheduling(tid, subject, &dir, into)?;
@@ -89,18 +86,18 @@ fn record_process(
     into: &mut Snapshot,
 ) -> io::Result<()> {
     for &(row, name) in PROCESS_FIELDS.iter() {
-        into.record(row, subject, name, status.get(name));
+        into.record(row, subject, Property::Kernel(name), status.get(name));
     }
 
     into.record(
         Row::Processes,
         subject,
-        "the parent",
+        Property::Parent,
         container.id_of(status.innermost("PPid").cast_signed()),
     );
 
-    into.record(Row::Processes, subject, "the process group", status.innermost("NSpgid"));
-    into.record(Row::Processes, subject, "the session", status.innermost("NSsid"));
+    into.record(Row::Processes, subject, Property::ProcessGroup, status.innermost("NSpgid"));
+    into.record(Row::Processes, subject, Property::Session, status.innermost("NSsid"));
     record_pending_signals(subject, status.bits("ShdPnd")?, into);
 
     Ok(())
@@ -116,7 +113,12 @@ fn record_dumpable(
 ) -> io::Result<()> {
     let effective = status.get("Uid").split('\t').nth(1).and_then(|id| id.parse().ok());
     if let Some(user) = effective.filter(|user| container.users.inside(*user) != 0) {
-        into.record(Row::Credentials, subject, "dumpable", dir.stat("status")?.st_uid == user);
+        into.record(
+            Row::Credentials,
+            subject,
+            Property::Dumpable,
+            dir.stat("status")?.st_uid == user,
+        );
     }
     Ok(())
 }
@@ -127,15 +129,20 @@ fn record_status(
     status: &Fields<'_>,
     into: &mut Snapshot,
 ) -> io::Result<()> {
-    into.record(Row::Names, subject, NAME, status.get("Name").escape_debug());
+    into.record(Row::Names, subject, Property::ThreadName, status.get("Name").escape_debug());
     for &(row, name) in THREAD_FIELDS.iter() {
-        into.record(row, subject, name, status.get(name));
+        into.record(row, subject, Property::Kernel(name), status.get(name));
     }
 
     for (name, map) in
         [("Uid", &container.users), ("Gid", &container.groups), ("Groups", &container.groups)]
     {
-        into.record(Row::Credentials, subject, name, inside(status.get(name), map));
+        into.record(
+            Row::Credentials,
+            subject,
+            Property::Kernel(name),
+            inside(status.get(name), map),
+        );
     }
 
     record_pending_signals(subject, status.bits("SigPnd")?, into);
@@ -154,7 +161,7 @@ fn record_pending_signals(subject: FactSubject, pending: u64, into: &mut Snapsho
     for signal in
         (1..=64).filter(|signal| pending >> (signal - 1) & 1 == 1 && *signal != libc::SIGSTOP)
     {
-        into.record(Row::Signals, subject, format_args!("signal {signal}"), "pending");
+        into.record(Row::Signals, subject, Property::PendingSignal(&signal.to_string()), "pending");
     }
 }
 
@@ -173,21 +180,21 @@ fn record_scheduling(
     dir: &ProcDir,
     into: &mut Snapshot,
 ) -> io::Result<()> {
-    into.record(Row::Scheduling, subject, "the policy", sched::policy(tid)?);
+    into.record(Row::Scheduling, subject, Property::Policy, sched::policy(tid)?);
     into.record(
         Row::Scheduling,
         subject,
-        "nice",
+        Property::Nice,
         rustix::process::getpriority_process(Pid::from_raw(tid))?,
     );
 
     if let Some(priority) = sched::io_priority(tid)? {
-        into.record(Row::Tuning, subject, IO_PRIORITY, priority);
+        into.record(Row::Tuning, subject, Property::IoPriority, priority);
     }
 
-    let slack = dir.read(TIMER_SLACK)?;
+    let slack = dir.read("timerslack_ns")?;
     if slack.trim() != DEFAULT_TIMER_SLACK_NS {
-        into.record(Row::Tuning, subject, TIMER_SLACK, slack.trim());
+        into.record(Row::Tuning, subject, Property::TimerSlack, slack.trim());
     }
 
     Ok(())

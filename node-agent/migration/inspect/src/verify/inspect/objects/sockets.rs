@@ -12,21 +12,19 @@ use rustix::event::PollFlags;
 use rustix::io::ioctl_fionread;
 use rustix::net::{getpeername, getsockname};
 
-use super::{ObjectContext, OpenObject, UNREAD_BYTES};
+use super::{ObjectContext, OpenObject};
 use crate::verify::container::Side;
 use crate::verify::options::{self, Socket};
 use crate::verify::poll::events;
-use crate::verify::snapshot::{BACKLOG, FactSubject, Snapshot, join_values};
+use crate::verify::property::Property;
+use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
 use crate::verify::{Row, multicast, peers, socket_files};
 
-const KIND: &str = "family, type and protocol";
-
-/// The poll(2) events that are recorded for a socket, each with the name under which it is
-/// recorded.
-pub(in crate::verify) const ERROR: (PollFlags, &str) = (PollFlags::ERR, "an error");
-const INPUT: (PollFlags, &str) = (PollFlags::IN, "something to read");
-const URGENT: (PollFlags, &str) = (PollFlags::PRI, "an urgent byte");
-const END: (PollFlags, &str) = (PollFlags::RDHUP, "the end of the input");
+/// The poll(2) events that are recorded for a socket, each with its property.
+const ERROR: (PollFlags, Property<'_>) = (PollFlags::ERR, Property::PendingError);
+const INPUT: (PollFlags, Property<'_>) = (PollFlags::IN, Property::PendingInput);
+const URGENT: (PollFlags, Property<'_>) = (PollFlags::PRI, Property::UrgentByte);
+const END: (PollFlags, Property<'_>) = (PollFlags::RDHUP, Property::InputEnd);
 
 /// Constants for `struct tcp_info`: the number of bytes to read, three TCP states, and the index of
 /// the word that holds a listener's backlog.
@@ -47,7 +45,7 @@ pub(super) fn record(
     into.record(
         Row::Sockets,
         subject,
-        KIND,
+        Property::SocketKind,
         join_values([socket.family, socket.kind, socket.protocol]),
     );
 
@@ -74,8 +72,8 @@ pub(in crate::verify) fn was_connection(had: &Snapshot, subject: FactSubject) ->
             .iter()
             .any(|family| kind == join_values([*family, libc::SOCK_STREAM, libc::IPPROTO_TCP]))
     };
-    had.value(Row::Sockets, subject, KIND).is_some_and(is_tcp)
-        && had.value(Row::Sockets, subject, BACKLOG).is_none()
+    had.value(Row::Sockets, subject, Property::SocketKind).is_some_and(is_tcp)
+        && had.value(Row::Sockets, subject, Property::Backlog).is_none()
 }
 
 fn record_unix(
@@ -87,7 +85,7 @@ fn record_unix(
     let subject = object.holder.subject();
     let Some(known) = context.unix.get(&object.stat.st_ino) else { return Ok(()) };
     if let Some(peer) = known.peer.and_then(|peer| context.sockets.get(&peer)) {
-        into.record(Row::Sockets, subject, "the descriptor at the other end", peer);
+        into.record(Row::Sockets, subject, Property::PeerDescriptor, peer);
     }
 
     // An accepted connection loses its listener's address, as documented in the compatibility
@@ -97,21 +95,16 @@ fn record_unix(
         .as_ref()
         .filter(|_| getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
     {
-        into.record(Row::Sockets, subject, "the address", name.escape_debug());
+        into.record(Row::Sockets, subject, Property::Address, name.escape_debug());
         socket_files::record(socket.fd, subject, context.container.init, into);
     }
 
     if socket.listens {
-        into.record(Row::Sockets, subject, BACKLOG, known.backlog);
+        into.record(Row::Sockets, subject, Property::Backlog, known.backlog);
         // The agent freezes when no client is waiting to be accepted. If one slipped in, the server
         // would see it as root, so record a fact that the target can't match.
         if !known.waiting.is_empty() && context.container.side == Side::Source {
-            into.record(
-                Row::Peers,
-                subject,
-                "the user of a client that waits to be accepted",
-                "known",
-            );
+            into.record(Row::Peers, subject, Property::WaitingClient, "known");
         }
 
         return Ok(());
@@ -122,7 +115,7 @@ fn record_unix(
     if socket.kind != libc::SOCK_STREAM && into.value(Row::Queues, subject, INPUT.1).is_some() {
         let holder = KernelThread::get(context.container.pid_of(subject)?)?;
         let count = holder.unread_datagrams(object.holder.fd)?;
-        into.record(Row::Queues, subject, "the number of unread datagrams", count);
+        into.record(Row::Queues, subject, Property::UnreadDatagrams, count);
     }
 
     record_unread(socket, subject, into)
@@ -144,7 +137,7 @@ fn record_tcp(
             into.record(
                 Row::Sockets,
                 subject,
-                BACKLOG,
+                Property::Backlog,
                 u32::from_ne_bytes(info.as_chunks().0[BACKLOG_WORD]),
             );
         }
@@ -161,7 +154,7 @@ fn record_tcp(
             into.record(
                 Row::Queues,
                 subject,
-                "the number of unconfirmed bytes",
+                Property::UnacknowledgedBytes,
                 unacknowledged_bytes(socket.fd)?,
             );
             record_unread(socket, subject, into)?;
@@ -186,21 +179,21 @@ fn record_addresses(
     subject: FactSubject,
     into: &mut Snapshot,
 ) {
-    for (name, address) in [("the address", own), ("the address at the other end", peer)] {
+    for (property, address) in [(Property::Address, own), (Property::PeerAddress, peer)] {
         for address in address.iter() {
-            into.record(Row::Sockets, subject, name, address);
+            into.record(Row::Sockets, subject, property, address);
         }
     }
 }
 
 fn record_unread(socket: &Socket<'_>, subject: FactSubject, into: &mut Snapshot) -> io::Result<()> {
-    into.record(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(socket.fd)?);
+    into.record(Row::Queues, subject, Property::UnreadBytes, ioctl_fionread(socket.fd)?);
     record_events(socket, &[URGENT, END], subject, into)
 }
 
 fn record_events(
     socket: &Socket<'_>,
-    wanted: &[(PollFlags, &str)],
+    wanted: &[(PollFlags, Property<'_>)],
     subject: FactSubject,
     into: &mut Snapshot,
 ) -> io::Result<()> {
