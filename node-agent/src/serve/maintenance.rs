@@ -29,6 +29,28 @@ const WRAPPER: &str =
     r#"sh -c "$0" </dev/null >>"$1.log" 2>&1; echo $? >"$1.new" && mv "$1.new" "$1.status""#;
 const LOG_TAIL_LINES: usize = 5;
 
+/// How a command has ended. `output` names its log, and quotes the last lines.
+#[derive(Debug, PartialEq, Eq)]
+enum CommandEnd {
+    Succeeded,
+    Failed { code: u8, output: String },
+    Interrupted { output: String },
+}
+
+impl From<CommandEnd> for Outcome {
+    fn from(end: CommandEnd) -> Self {
+        match end {
+            CommandEnd::Succeeded => Outcome::Succeeded(true),
+            CommandEnd::Failed { code, output } => {
+                Outcome::Failure(format!("the command exited with code {code}; {output}"))
+            }
+            CommandEnd::Interrupted { output } => {
+                Outcome::Failure(format!("the command was interrupted; {output}"))
+            }
+        }
+    }
+}
+
 /// Starts the request's command unless that has been done, and returns its outcome once it has one.
 pub(super) fn run_command(
     machine: &Machine,
@@ -58,24 +80,22 @@ pub(super) fn run_command(
     } else {
         format!("{}-command", request.started_ms)
     };
-    let outcome =
-        ensure_started(&dir, (&job, request.attempt), command, machine.config.name.as_str())?;
+    let end = ensure_started(&dir, (&job, request.attempt), command, machine.config.name.as_str())?;
 
-    // A shutdown may end the command that has begun it.
-    let was_killed = |outcome: &Outcome| matches!(outcome, Outcome::Failure(why) if why.starts_with(INTERRUPTED));
-    Ok(RunCommandResponse {
-        outcome: outcome.filter(|outcome| !(is_reboot && was_killed(outcome))),
-    })
+    let outcome = match end {
+        // A shutdown may end the command that has begun it.
+        Some(CommandEnd::Interrupted { .. }) if is_reboot => None,
+        end => end.map(Outcome::from),
+    };
+    Ok(RunCommandResponse { outcome })
 }
-
-const INTERRUPTED: &str = "the command was interrupted";
 
 fn ensure_started(
     dir: &Path,
     (job, attempt): (&str, u64),
     command: &str,
     node: &str,
-) -> Result<Option<Outcome>> {
+) -> Result<Option<CommandEnd>> {
     let base = dir.join(format!("{job}-{attempt}"));
     let lock = dir.join("lock");
     let [log, status] = ["log", "status"].map(|kind| base.with_extension(kind));
@@ -89,7 +109,7 @@ fn ensure_started(
     let mut attempts =
         files.filter(|file| file.file_name().to_string_lossy().starts_with(&format!("{job}-")));
     if attempts.any(|file| exit_code(&file.path().with_extension("status")) == Some(0)) {
-        return Ok(Some(Outcome::Succeeded(true)));
+        return Ok(Some(CommandEnd::Succeeded));
     }
 
     if !log.exists() {
@@ -108,10 +128,6 @@ fn ensure_started(
         return Ok(None);
     }
 
-    let failure = match exit_code(&status) {
-        Some(code @ 1..128) => format!("the command exited with code {code}"),
-        Some(_) | None => INTERRUPTED.into(),
-    };
     let output = String::from_utf8_lossy(&fs::read(&log).path_context("read", &log)?).into_owned();
     let lines: Vec<&str> = output.lines().collect();
     let tail: String = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..]
@@ -119,7 +135,11 @@ fn ensure_started(
         .flat_map(|line| ["\n| ", line])
         .collect();
 
-    Ok(Some(Outcome::Failure(format!("{failure}; its output is in {}{tail}", log.display()))))
+    let output = format!("its output is in {}{tail}", log.display());
+    Ok(Some(match exit_code(&status) {
+        Some(code @ 1..128) => CommandEnd::Failed { code, output },
+        Some(_) | None => CommandEnd::Interrupted { output },
+    }))
 }
 
 #[cfg(test)]
@@ -131,7 +151,7 @@ mod tests {
             std::thread::sleep(std::time::Duration::from_millis(10));
             ensure_started(dir, job, command, "node-1").unwrap()
         };
-        std::iter::repeat_with(poll).take(3000).flatten().next().unwrap()
+        std::iter::repeat_with(poll).take(3000).flatten().next().unwrap().into()
     }
 
     #[test]
@@ -144,7 +164,7 @@ mod tests {
 
         for (attempt, command, start, end) in [
             (1, "echo full; exit 3", "the command exited with code 3", "\n| full"),
-            (2, "kill -9 $PPID", INTERRUPTED, ".log"),
+            (2, "kill -9 $PPID", "the command was interrupted", ".log"),
         ] {
             let outcome = finish(dir.path(), ("a", attempt), &script(command));
             assert!(
