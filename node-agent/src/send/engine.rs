@@ -10,6 +10,7 @@ use dray_model::spec::MigrationEngine;
 use dray_prerestore::{Error, Source, Unsupported};
 
 use super::memory::MemorySender;
+use super::parallel::StreamScaler;
 use super::pre_restore::{PreRestoreSender, open_source};
 use super::task::DumpCandidate;
 use crate::machine::Machine;
@@ -131,12 +132,14 @@ impl Engine {
         &mut self,
         part_bytes: u64,
         should_continue: &dyn Fn() -> bool,
+        scaler: Option<StreamScaler<'_>>,
     ) -> Result<()> {
         match self {
             Engine::Criu(CriuEngine { memory: None, .. }) => Ok(()),
             Engine::Criu(CriuEngine { memory: Some(memory), .. }) => {
-                memory.send_while(part_bytes, should_continue)
+                memory.send_while(part_bytes, should_continue, scaler)
             }
+            // A pre-restore's pages must stay in order with its updates, so it uses one stream.
             Engine::PreRestore(engine) => engine.sender.send_while(part_bytes, should_continue),
         }
     }

@@ -6,7 +6,6 @@ mod pre_restore;
 mod steps;
 
 use std::convert::Infallible;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
@@ -34,9 +33,12 @@ const UNREPORTED_CHECKS_MAX: Duration = Duration::from_secs(3);
 const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Waits until the dump is complete. The task can then be killed or thawed through its source.
+///
+/// Sets `is_reported` once the leader's deadline for a frozen task has started.
 pub(super) async fn freeze_and_dump(
     freeze: Freeze,
     remaining: RemainingState,
+    is_reported: &mut bool,
 ) -> Result<CompletedDump, FreezeFailure> {
     let source = freeze.source.clone();
     let attempt = freeze.attempt.clone();
@@ -51,7 +53,7 @@ pub(super) async fn freeze_and_dump(
         biased;
         joined = worker => joined,
         // This arm only reports on the freeze and never completes.
-        never = report_slow_freeze(stage, &attempt, &source, &id) => match never {},
+        never = report_slow_freeze(stage, &attempt, &source, &id, is_reported) => match never {},
     };
 
     let failure = match joined {
@@ -77,10 +79,11 @@ async fn report_slow_freeze(
     attempt: &FreezeAttempt,
     source: &MigrationSource,
     id: &InstanceId,
+    is_reported: &mut bool,
 ) -> Infallible {
     if stage.wait_for(|stage| *stage != Stage::Running).await.is_ok() {
         attempt.cancel.run_until_cancelled(until_report(stage, attempt.max_downtime)).await;
-        attempt.is_reported.store(true, Ordering::Relaxed);
+        *is_reported = true;
         source.node.send_event(id, InstanceEvent::Froze).await;
     }
 

@@ -14,6 +14,7 @@ use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateForget, MigrateMi
 
 use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
 use super::batcher::PageBatcher;
+use super::parallel::StreamScaler;
 use crate::transfer::{
     Outbox, OutboxItem, announce_memfd, container_and_pid, process_number, runs,
 };
@@ -113,12 +114,16 @@ impl MemorySender {
         &mut self,
         part_bytes: u64,
         should_continue: &dyn Fn() -> bool,
+        mut scaler: Option<StreamScaler<'_>>,
     ) -> Result<()> {
         let part_bytes = part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) / PAGE_BYTES * PAGE_BYTES;
         for (process, pid, pending) in self.accounting.pending() {
             for part in split_by_size(&pending, part_bytes) {
                 if !should_continue() {
                     return Ok(());
+                }
+                if let Some(scaler) = &mut scaler {
+                    scaler.sample();
                 }
                 self.send_part(process, pid, &part, false)?;
             }

@@ -12,7 +12,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -21,9 +20,10 @@ use dray_agent_core::connections::ConnectionScaler;
 use dray_agent_core::converge::{PrecopyController, PrecopyPolicy};
 use dray_host::clock::unix_ms;
 use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
+use dray_migration::preflight::Blocker;
 use dray_migration::verify::VerifyMode;
 use dray_model::Backoff;
-use dray_model::assignment::MigrationAssignment;
+use dray_model::assignment::{Assignment, MigrationAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
@@ -38,6 +38,7 @@ use super::freeze::{
     CompletedDump, Freeze, FreezeAttempt, FreezeFailure, RemainingState, TaskState, freeze_and_dump,
 };
 use super::frozen::FrozenContainer;
+use super::history::MigrationHistory;
 use super::memory::MemorySender;
 use super::outgoing::{OutgoingTransfer, TransferRequest};
 use super::pre_restore::PreRestoreSender;
@@ -165,12 +166,30 @@ pub(super) async fn preflight(
     params: MigrationParams,
     migration: Option<&MigrationAssignment>,
 ) -> Result<DumpCandidate> {
-    let waits = waits_for_blockers(migration);
-    let history = migration.map(|_| source.history.clone());
-    let assignment = source.node.assignment();
-    let lowered_limit = if migration.is_some() { source.check_lowered_limits(id)? } else { None };
+    let check = Preflight {
+        params,
+        waits: waits_for_blockers(migration),
+        history: migration.map(|_| source.history.clone()),
+        assignment: source.node.assignment(),
+        lowered_limit: if migration.is_some() { source.check_lowered_limits(id)? } else { None },
+    };
+    source.machine.blocking_for(id, move |machine, id| check.run(machine, id)).await
+}
 
-    let check = move |machine: &Machine, id: &InstanceId| {
+/// What [`preflight`] takes to its blocking thread.
+struct Preflight {
+    params: MigrationParams,
+    /// Whether the transfer waits for transient blockers.
+    waits: bool,
+    /// `None` for a checkpoint.
+    history: Option<MigrationHistory>,
+    assignment: Arc<Assignment>,
+    lowered_limit: Option<Blocker>,
+}
+
+impl Preflight {
+    fn run(self, machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
+        let Self { params, waits, history, assignment, lowered_limit } = self;
         let mut candidate = DumpCandidate::inspect(machine, id)?;
         candidate.configure(params);
         if history.is_none() {
@@ -187,10 +206,10 @@ pub(super) async fn preflight(
         blockers.extend(lowered_limit);
         blockers.retain(|blocker| !waits || blocker.timeout().is_none());
 
-        let counts = &candidate.report.counts;
-        let limit_ms = params.predicted_freeze_limit_ms();
-        blockers
-            .extend(history.and_then(|history| history.check_freeze(&id.task, counts, limit_ms)));
+        if let Some(history) = history {
+            let limit_ms = params.predicted_freeze_limit_ms();
+            blockers.extend(history.check_freeze(&id.task, &candidate.report.counts, limit_ms));
+        }
         blockers.retain(|blocker| blocks(blocker, params.engine));
         ensure_no_blockers(&blockers)?;
         lift_throttle(machine, id)?;
@@ -199,9 +218,7 @@ pub(super) async fn preflight(
         // canceled.
         lift_io_limits(machine, id);
         Ok(candidate)
-    };
-
-    source.machine.blocking_for(id, check).await
+    }
 }
 
 enum FreezeOutcome {
@@ -457,29 +474,18 @@ impl OutgoingTransfer<'_> {
         let ip = self.request.ip;
         let mut tries = 0;
         let mut unsupported = 0;
-        let is_reported = Arc::new(AtomicBool::new(false));
+        let mut is_reported = false;
 
         loop {
-            let settle = if tries == 0 { Duration::ZERO } else { CONNECTION_SETTLE_TIME };
-            let attempt = FreezeAttempt {
-                ip,
-                settle,
-                wait_for_datagrams: tries < DATAGRAM_WAIT_ATTEMPTS,
-                wait_for_closed_sockets: self.waits_for_closed_sockets(),
-                needs_inspection: !remaining.engine.is_pre_restore()
-                    || !waits_for_blockers(self.request.migration.as_ref()),
-                max_downtime: self.request.params.max_downtime_ms.map(Duration::from_millis),
-                is_reported: is_reported.clone(),
-                cancel: self.cancel.clone(),
-            };
             let freeze = Freeze {
                 source: source.clone(),
                 candidate: self.candidate.clone(),
                 throttle: throttle.clone(),
                 stream: self.stream.clone(),
-                attempt,
+                attempt: self.freeze_attempt(tries, &remaining.engine),
             };
-            let FreezeFailure { cause, task } = match freeze_and_dump(freeze, remaining).await {
+            let dumped = freeze_and_dump(freeze, remaining, &mut is_reported).await;
+            let FreezeFailure { cause, task } = match dumped {
                 Ok(dumped) => return Ok(FreezeOutcome::Dumped(Box::new(dumped))),
                 Err(failure) => failure,
             };
@@ -511,12 +517,8 @@ impl OutgoingTransfer<'_> {
 
             unsupported += u32::from(cause.is::<dray_prerestore::Error>());
             if unsupported == PRE_RESTORE_ATTEMPTS {
-                self.fall_back_from_freeze(
-                    &mut kept.engine,
-                    &cause,
-                    is_reported.load(Ordering::Relaxed),
-                )
-                .map_err(failed_while_running)?;
+                self.fall_back_from_freeze(&mut kept.engine, &cause, is_reported)
+                    .map_err(failed_while_running)?;
                 return Ok(FreezeOutcome::Postponed(kept));
             }
             if tries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
@@ -532,6 +534,20 @@ impl OutgoingTransfer<'_> {
             }
             remaining = *kept;
             tries += 1;
+        }
+    }
+
+    /// `tries` is the number of attempts that have failed.
+    fn freeze_attempt(&self, tries: u32, engine: &Engine) -> FreezeAttempt {
+        FreezeAttempt {
+            ip: self.request.ip,
+            settle: if tries == 0 { Duration::ZERO } else { CONNECTION_SETTLE_TIME },
+            wait_for_datagrams: tries < DATAGRAM_WAIT_ATTEMPTS,
+            wait_for_closed_sockets: self.waits_for_closed_sockets(),
+            needs_inspection: !engine.is_pre_restore()
+                || !waits_for_blockers(self.request.migration.as_ref()),
+            max_downtime: self.request.params.max_downtime_ms.map(Duration::from_millis),
+            cancel: self.cancel.clone(),
         }
     }
 

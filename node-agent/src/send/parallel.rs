@@ -1,7 +1,6 @@
 //! Opens additional connections for a migrating task's memory during a pre-copy round, for as long
 //! as each one increases throughput.
 
-use std::cell::{Cell, RefCell};
 use std::time::Instant;
 
 use dray_agent_core::connections::ConnectionScaler;
@@ -17,39 +16,29 @@ pub(super) struct StreamScaler<'a> {
     pub(super) machine: &'a Machine,
     pub(super) migration: &'a MigrationAssignment,
     pub(super) stream: &'a MigrationStream,
-    pub(super) connections: RefCell<&'a mut ConnectionScaler>,
+    pub(super) connections: &'a mut ConnectionScaler,
     /// Time of the last throughput sample, and the bytes of memory sent up to then.
-    pub(super) since: Cell<(Instant, u64)>,
+    pub(super) since: (Instant, u64),
 }
 
 impl StreamScaler<'_> {
     /// Samples the throughput and opens another parallel stream for memory pages if it is likely to
-    /// help. Always returns `true`, which tells the caller to continue the pre-copy round.
-    pub(super) fn sample(&self) -> bool {
+    /// help.
+    pub(super) fn sample(&mut self) {
         let now = Instant::now();
         let sent = self.stream.outbox.sent().memory;
-        let (before, sent_before) = self.since.replace((now, sent));
-        let mut connections = self.connections.borrow_mut();
-        if connections.record_sent(sent.saturating_sub(sent_before), now - before) {
-            match Handle::current()
-                .block_on(self.stream.open_memory_stream(self.machine, self.migration))
-            {
-                Ok(()) => {
-                    tracing::info!(
-                        migration = %self.migration.migration,
-                        "opened parallel memory stream"
-                    )
-                }
-                Err(error) => {
-                    tracing::warn!(
-                        migration = %self.migration.migration,
-                        "failed to open parallel memory stream: {error:#}"
-                    );
-                    connections.record_open_failure();
-                }
-            }
+        let (before, sent_before) = std::mem::replace(&mut self.since, (now, sent));
+        if !self.connections.record_sent(sent.saturating_sub(sent_before), now - before) {
+            return;
         }
 
-        true
+        let opening = self.stream.open_memory_stream(self.machine, self.migration);
+        match Handle::current().block_on(opening) {
+            Ok(()) => tracing::info!("opened parallel memory stream"),
+            Err(error) => {
+                tracing::warn!("failed to open parallel memory stream: {error:#}");
+                self.connections.record_open_failure();
+            }
+        }
     }
 }

@@ -8,7 +8,6 @@
 //! The loop runs on a dedicated thread and never stops the task. Whatever the outcome, the task's
 //! original CPU quota is restored.
 
-use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail, ensure};
@@ -287,16 +286,11 @@ impl Precopy {
             machine: &self.source.machine,
             migration,
             stream: &self.stream,
-            connections: RefCell::new(&mut self.connections),
-            since: Cell::new((Instant::now(), self.stream.outbox.sent().memory)),
+            connections: &mut self.connections,
+            since: (Instant::now(), self.stream.outbox.sent().memory),
         });
 
-        // A pre-restore's pages must stay in order with its updates.
-        let is_ordered = self.engine.is_pre_restore();
-        let scale_and_continue = || {
-            should_continue() && (is_ordered || scaler.as_ref().is_none_or(StreamScaler::sample))
-        };
-        match self.engine.send_while(part_bytes, &scale_and_continue) {
+        match self.engine.send_while(part_bytes, &should_continue, scaler) {
             Err(cause)
                 if matches!(cause.downcast_ref(), Some(dray_prerestore::Error::Unsupported(_))) =>
             {

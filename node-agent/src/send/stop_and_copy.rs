@@ -13,6 +13,7 @@ use dray_migration::files::TreeSender as Tree;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationStats, MigrationStep, Side};
 use dray_model::spec::MigrationEngine;
+use dray_volume::VolumeFreezeGuard;
 use tokio::task::JoinHandle;
 
 use super::MigrationSource;
@@ -20,12 +21,13 @@ use super::flows::external_flows;
 use super::freeze::CompletedDump;
 use super::stream::MigrationStream;
 use super::task::DumpCandidate;
-use super::trees::{self, SentFiles};
+use super::trees::{self, FileSender, SentFiles};
+use super::volumes::VolumeSender;
 use crate::instance::{InstanceContainer, Links, list_containers, read_totals};
 use crate::machine::Machine;
 use crate::probe::load_health;
 use crate::transfer::clock::{micros, step};
-use crate::transfer::{Archive, OutboxItem, SidecarMetadata, TaskMetadata};
+use crate::transfer::{Archive, Outbox, OutboxItem, SidecarMetadata, TaskMetadata};
 
 /// After a longer dump, the connections that were listed at its start are listed again, as clients
 /// may have come since.
@@ -48,7 +50,7 @@ pub(super) async fn send_final_state(
     }
 
     let totals = final_totals(&source.machine, candidate);
-    let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
+    let SentFiles { trees, volumes, began_us: files_us, took: files } =
         (&mut dumped.trees).await.context("worker thread panicked")??;
     let memory_bytes = (&mut dumped.processes.memory).await.context("worker thread panicked")?;
     let memory_bytes = memory_bytes.context("failed to send the remaining memory")?;
@@ -60,38 +62,13 @@ pub(super) async fn send_final_state(
     let health = load_health(&source.machine, id);
     let frozen_us = stream.target_time(dumped.frozen_us);
     let metadata = TaskMetadata { frozen_us, health, flows, secondary_containers, totals };
-    let dumps = dump_archives(candidate, dumped.processes.engine);
-
-    let outbox = stream.outbox.clone();
-    let with_checksums = candidate.spec.checksums;
-    let send_rest = move |machine: &Machine| {
-        let mut writer = outbox.archive(Archive::Metadata.to_string());
-        serde_json::to_writer(&mut writer, &metadata)?;
-        writer.finish()?;
-        machine.failpoint_blocking("source-sending")?;
-
-        let mut is_renamed = false;
-        for (archive, dump) in dumps {
-            trees::send(&outbox, &archive, &mut Tree::open(&dump)?, &[])?;
-            is_renamed |= has_link_remaps(&dump)?;
-        }
-
-        if is_renamed {
-            // CRIU created links to open but deleted files, so the file trees have changed.
-            drop(volumes.take());
-            trees.send_frozen()?;
-        }
-
-        let frozen = match volumes {
-            Some(frozen) => frozen,
-            None => trees.finish_volumes()?,
-        };
-        if with_checksums {
-            trees.send_checksums(&frozen)?;
-        }
-
-        outbox.put(OutboxItem::End)?;
-        Ok((frozen, trees.into_volumes()))
+    let rest = FinalArchives {
+        outbox: stream.outbox.clone(),
+        metadata,
+        dumps: dump_archives(candidate, dumped.processes.engine),
+        volumes,
+        trees,
+        with_checksums: candidate.spec.checksums,
     };
 
     if stream.takes_mounts {
@@ -99,7 +76,7 @@ pub(super) async fn send_final_state(
         tokio::task::block_in_place(|| super::handover::begin(&source.machine, id))?;
     }
 
-    let (frozen, mut volumes) = source.machine.blocking(send_rest).await?;
+    let (frozen, mut volumes) = source.machine.blocking(move |machine| rest.send(machine)).await?;
     // Keep the volumes frozen until the migration commits or aborts. If it already has, they are
     // thawed here.
     source.frozen.edit(id, |container| container.volumes = frozen);
@@ -124,6 +101,50 @@ pub(super) async fn send_final_state(
         engine_reason: dumped.processes.engine_reason,
         ..MigrationStats::default()
     })
+}
+
+/// What is sent once the dump is complete.
+struct FinalArchives {
+    outbox: Outbox,
+    metadata: TaskMetadata,
+    dumps: Vec<(Archive, PathBuf)>,
+    /// The volumes, if they are frozen already.
+    volumes: Option<Vec<VolumeFreezeGuard>>,
+    trees: FileSender,
+    with_checksums: bool,
+}
+
+impl FinalArchives {
+    /// Ends the stream. Returns the frozen volumes, and their sender, which awaits confirmation.
+    fn send(mut self, machine: &Machine) -> Result<(Vec<VolumeFreezeGuard>, VolumeSender)> {
+        let mut writer = self.outbox.archive(Archive::Metadata.to_string());
+        serde_json::to_writer(&mut writer, &self.metadata)?;
+        writer.finish()?;
+        machine.failpoint_blocking("source-sending")?;
+
+        let mut is_renamed = false;
+        for (archive, dump) in &self.dumps {
+            trees::send(&self.outbox, archive, &mut Tree::open(dump)?, &[])?;
+            is_renamed |= has_link_remaps(dump)?;
+        }
+
+        if is_renamed {
+            // CRIU created links to open but deleted files, so the file trees have changed.
+            drop(self.volumes.take());
+            self.trees.send_frozen()?;
+        }
+
+        let frozen = match self.volumes {
+            Some(frozen) => frozen,
+            None => self.trees.finish_volumes()?,
+        };
+        if self.with_checksums {
+            self.trees.send_checksums(&frozen)?;
+        }
+
+        self.outbox.put(OutboxItem::End)?;
+        Ok((frozen, self.trees.into_volumes()))
+    }
 }
 
 /// CRIU dumps after the connections have been listed, and a pre-restore describes before.

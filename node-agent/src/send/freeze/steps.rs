@@ -10,8 +10,7 @@
 //! ```
 
 use std::net::Ipv4Addr;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -61,8 +60,6 @@ pub(in crate::send) struct FreezeAttempt {
     pub(in crate::send) wait_for_closed_sockets: bool,
     /// With a limit, the leader must learn of the freeze at once.
     pub(in crate::send) max_downtime: Option<Duration>,
-    /// Set once the leader's deadline for a frozen task has started.
-    pub(in crate::send) is_reported: Arc<AtomicBool>,
     /// Whether to look for blockers once more. A pre-restore relies on pre-copy's last search, if
     /// there was one.
     pub(in crate::send) needs_inspection: bool,
@@ -169,17 +166,14 @@ impl Freeze {
         progress: &watch::Sender<Stage>,
     ) -> Result<(CompletedDump, FrozenContainer), FreezeFailure> {
         let packets = self.packet_buffer().map_err(|cause| TaskState::Running.because(cause))?;
-        let stopped = match self
-            .prepare::<E>(&packets)
-            .and_then(|prepared| Self::stop(&engine, prepared))
-        {
+        let prepared = match self.prepare::<E>(&packets) {
+            Ok(prepared) => prepared,
+            Err(cause) => return Err(self.keep_running(packets, cause)),
+        };
+
+        let stopped = match Self::stop(&engine, prepared) {
             Ok(stopped) => stopped,
-            Err(cause) => {
-                if let Err(error) = self.undo(packets) {
-                    tracing::warn!(instance = %self.id(), "failed to resume container: {error:#}");
-                }
-                return Err(TaskState::Running.because(cause));
-            }
+            Err(cause) => return Err(self.keep_running(packets, cause)),
         };
         progress.send_replace(Stage::Stopped);
 
@@ -326,6 +320,14 @@ impl Freeze {
             CompletedDump { processes, frozen_us: stopped.frozen_us, sent_before, trees, flows },
             frozen,
         ))
+    }
+
+    /// Ends an attempt that has failed before the task was stopped.
+    fn keep_running(&self, packets: IncomingBuffer, cause: anyhow::Error) -> FreezeFailure {
+        if let Err(error) = self.undo(packets) {
+            tracing::warn!(instance = %self.id(), "failed to resume container: {error:#}");
+        }
+        TaskState::Running.because(cause)
     }
 
     /// Undoes `prepare`, and as much of `stop` as has happened.
