@@ -43,6 +43,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) use shares::{Shares, mounted_share, share_seen_by, watch_shares};
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
+use tokio::task::JoinHandle;
+use tracing::Span;
 use volume_links::VolumeLinks;
 
 /// Shared handle to the node's configuration, container runtime, cgroups, image store, CRIU and
@@ -247,7 +249,15 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     // Boxing compiles tokio's task code once per result type instead of once per caller.
     let work: Box<dyn FnOnce() -> _ + Send> = Box::new(work);
-    tokio::task::spawn_blocking(work).await.with_context(|| "worker thread panicked")?
+    spawn_blocking(work).await.with_context(|| "worker thread panicked")?
+}
+
+/// Starts work on tokio's blocking thread pool, in the caller's tracing span.
+pub(crate) fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    let span = Span::current();
+    tokio::task::spawn_blocking(move || span.in_scope(work))
 }
 
 /// Creates a directory that container users can traverse but not list (mode 0711).

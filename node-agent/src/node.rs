@@ -29,6 +29,7 @@ pub(crate) use state_store::StateStore;
 use state_store::{Membership, PersistedState};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use crate::handle::{IncomingMigration, NodeChannels, NodeMessage, publish};
 use crate::instance::thaw_all;
@@ -245,11 +246,13 @@ impl NodeActor {
             return;
         }
 
-        tracing::info!(instance = %id, action = perform::name(&action), "starting action");
+        let span =
+            tracing::info_span!("reconcile", instance = %id, action = perform::name(&action));
+        span.in_scope(|| tracing::info!("starting action"));
         let cancel = CancellationToken::new();
         self.cancels.insert(id.clone(), cancel.clone());
 
-        tokio::spawn(perform::perform(self.parts.clone(), id, action, cancel));
+        tokio::spawn(perform::perform(self.parts.clone(), id, action, cancel).instrument(span));
     }
 
     /// Authorizes a source node to send a task, if this node is prepared for the migration.

@@ -9,6 +9,8 @@ use std::sync::LazyLock;
 use std::time::SystemTime;
 
 pub use scrape::{CONTENT_TYPE, Labels, Rows, Scrape, Value, seconds, task_labels};
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::fmt::format::FmtSpan;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, fmt};
@@ -27,12 +29,16 @@ pub fn install(default_filter: &str) {
         journal.transpose().map_or_else(|error| (None, Some(error)), |layer| (layer, None));
     let journal = journal.map(|layer| layer.with_field_prefix(Some("DRAY".into())));
 
+    // A span's end is logged with its duration, which only somebody who debugs wants to see.
+    let is_debugging = filter.max_level_hint() >= Some(LevelFilter::DEBUG);
+    let span_events = if is_debugging { FmtSpan::CLOSE } else { FmtSpan::NONE };
+
     // A write error, such as a full disk, would be reported to stderr too, which would panic.
     let text = fmt::layer()
         .with_writer(stderr)
         .with_ansi(stderr().is_terminal())
         .log_internal_errors(false)
-        .with_span_events(fmt::format::FmtSpan::CLOSE);
+        .with_span_events(span_events);
 
     tracing_subscriber::registry()
         .with(filter)

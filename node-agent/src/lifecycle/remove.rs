@@ -43,7 +43,7 @@ pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEv
     match cleared.await {
         Ok(()) => InstanceEvent::Removed,
         Err(error) => {
-            tracing::error!(instance = %id, "failed to remove instance: {error:#}");
+            tracing::error!("failed to remove instance: {error:#}");
             tokio::time::sleep(REMOVE_RETRY_DELAY).await;
             InstanceEvent::RemoveFailed { message: format!("{error:#}") }
         }

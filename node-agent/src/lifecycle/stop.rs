@@ -56,7 +56,7 @@ pub(crate) async fn stop(
             return None;
         };
 
-        tracing::warn!(instance = %id, "failed to stop container: {error:#}");
+        tracing::warn!("failed to stop container: {error:#}");
         if started.elapsed() >= grace {
             return Some(InstanceEvent::StopFailed { message: format!("{error:#}") });
         }

@@ -7,6 +7,7 @@
 use dray_model::ids::InstanceId;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
+use tracing::Span;
 
 use crate::instance::InstanceMap;
 
@@ -18,7 +19,8 @@ impl InstanceMap<TaskTracker> {
         id: &InstanceId,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> JoinHandle<T> {
-        self.lock().entry(id.clone()).or_default().spawn_blocking(work)
+        let span = Span::current();
+        self.lock().entry(id.clone()).or_default().spawn_blocking(move || span.in_scope(work))
     }
 
     /// Waits for all blocking threads that were spawned for a task instance to finish.

@@ -123,7 +123,7 @@ pub(crate) async fn perform(
 
     if let Some(event) = event {
         if let InstanceEvent::StartFailed { message } | InstanceEvent::Broken { message } = &event {
-            tracing::warn!(instance = %id, "{message}");
+            tracing::warn!("{message}");
         }
         parts.lifecycle.node.send_event(&id, event).await;
     }

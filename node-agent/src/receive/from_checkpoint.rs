@@ -24,7 +24,7 @@ use super::stream::receive_all;
 use super::unpack::IncomingTask;
 use crate::instance::{TaskDemand, next_generation};
 use crate::lifecycle::prepare;
-use crate::machine::{Machine, blocking};
+use crate::machine::{Machine, blocking, spawn_blocking};
 use crate::storage::checkpoint::{CheckpointChain, ensure_chain};
 use crate::transfer::clock::Stopwatch;
 
@@ -82,7 +82,7 @@ pub(crate) async fn restore_checkpoint(
             return Err(error);
         }
         // The container exists, so retrying the resume is better than restoring again.
-        tracing::warn!(instance = %id, "failed to resume container: {error:#}");
+        tracing::warn!("failed to resume container: {error:#}");
         tokio::time::sleep(RELEASE_RETRY_DELAY).await;
     }
 }
@@ -142,7 +142,7 @@ async fn replay_and_restore(
     mut file: CheckpointChain,
 ) -> Result<()> {
     let (to, messages) = mpsc::channel(READ_AHEAD_MESSAGES);
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = spawn_blocking(move || {
         let read =
             file.replay(&mut |message| to.blocking_send(Ok(message)).context("restore canceled"));
         if let Err(error) = read {

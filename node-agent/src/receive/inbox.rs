@@ -29,7 +29,7 @@ use super::store::{PageWriter, StoreCommand};
 use super::unpack::{ArchiveDestination, IncomingTask, UnpackedArchive, unpack_round};
 use super::{MigrationTarget, contents};
 use crate::instance::trees;
-use crate::machine::Machine;
+use crate::machine::{Machine, spawn_blocking};
 use crate::rpc::{ResponseSender, chunk_writer};
 use crate::transfer::clock::Stopwatch;
 use crate::transfer::{
@@ -225,14 +225,14 @@ impl Inbox {
 
         let machine = self.target.machine.clone();
         let id = self.incoming.id.clone();
-        self.flushing = Some(tokio::task::spawn_blocking(move || {
+        self.flushing = Some(spawn_blocking(move || {
             // A container that has finished on the source has no directory.
             let flush =
                 |(_, dir): (_, PathBuf)| if dir.exists() { Ok(sync(&dir)?) } else { Ok(()) };
             if let Err(error) =
                 trees(&machine, &id).and_then(|trees| trees.into_iter().try_for_each(flush))
             {
-                tracing::warn!(instance = %id, "failed to sync received files: {error:#}");
+                tracing::warn!("failed to sync received files: {error:#}");
             }
         }));
     }

@@ -62,42 +62,53 @@ pub(crate) async fn receive(
     let pages = target.page_streams.expect(migration, &incoming.migration.peer);
     let requests = Requests { messages, pages };
     let (responses, receiver) = mpsc::channel(4);
-    tokio::spawn(async move {
-        let id = incoming.id.clone();
-        let task = &incoming.migration.task;
-        let volumes = task.volumes.clone();
-        let verify = Some(incoming.migration.params.verify);
+    let task = &incoming.migration.task;
+    let task = IncomingTask {
+        id: incoming.id.clone(),
+        ip: task.ip,
+        previous_first_id: None,
+        needs,
+        identity,
+        volumes: task.volumes.clone(),
+        verify: Some(incoming.migration.params.verify),
+    };
 
-        let task = IncomingTask {
-            id,
-            ip: task.ip,
-            previous_first_id: None,
-            needs,
-            identity,
-            volumes,
-            verify,
-        };
-
-        match run_migration(&target, &incoming, task, requests, &responses).await {
-            Ok(steps) => {
-                target.node.send_event(&incoming.id, InstanceEvent::Restored { steps }).await
-            }
-            Err(error) => {
-                tracing::warn!(instance = %incoming.id, "failed to receive migration: {error:#}");
-                let reason = format!("{error:#}");
-
-                // The migration record names the node that failed.
-                let source_prefix =
-                    error.is::<SourceFailed>().then(|| format!("{}: ", incoming.migration.peer));
-                fail(&target, &incoming, &(source_prefix.unwrap_or_default() + &reason)).await;
-
-                // The send fails only if the source has disconnected.
-                let _ = responses.send(Err(Status::aborted(reason))).await;
-            }
-        }
-    });
-
+    tokio::spawn(run_and_report(target, incoming, task, requests, responses));
     Ok(receiver.into())
+}
+
+/// Runs the target's side of a migration, and reports the outcome to the node's event loop.
+#[tracing::instrument(
+    name = "receive",
+    skip_all,
+    fields(
+        instance = %incoming.id,
+        migration = %incoming.migration.migration,
+        from = %incoming.migration.peer,
+    )
+)]
+async fn run_and_report(
+    target: MigrationTarget,
+    incoming: IncomingMigration,
+    task: IncomingTask,
+    requests: Requests,
+    responses: ResponseSender<MigrateResponse>,
+) {
+    match run_migration(&target, &incoming, task, requests, &responses).await {
+        Ok(steps) => target.node.send_event(&incoming.id, InstanceEvent::Restored { steps }).await,
+        Err(error) => {
+            tracing::warn!("failed to receive migration: {error:#}");
+            let reason = format!("{error:#}");
+
+            // The migration record names the node that failed.
+            let source_prefix =
+                error.is::<SourceFailed>().then(|| format!("{}: ", incoming.migration.peer));
+            fail(&target, &incoming, &(source_prefix.unwrap_or_default() + &reason)).await;
+
+            // The send fails only if the source has disconnected.
+            let _ = responses.send(Err(Status::aborted(reason))).await;
+        }
+    }
 }
 
 /// Parses a migrating task's requirements. Fails if this node doesn't meet them or doesn't support

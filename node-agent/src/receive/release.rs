@@ -58,7 +58,7 @@ pub(crate) async fn release(target: &MigrationTarget, id: &InstanceId) -> Instan
             InstanceEvent::Released { steps: vec![step], freeze_us }
         }
         Err(error) => {
-            tracing::warn!(instance = %id, "failed to resume container: {error:#}");
+            tracing::warn!("failed to resume container: {error:#}");
             tokio::time::sleep(RELEASE_RETRY_DELAY).await;
             match exit_status(&target.machine, id).await {
                 Some((exit, reason)) => InstanceEvent::Exited { exit, stable: false, reason },
@@ -87,7 +87,7 @@ pub(super) async fn exit_status(
 
 /// Resumes a restored container, once it has a lease if it needs one. Returns the time at which the
 /// migration's source node froze it, in Unix µs. Safe to retry until the container exits.
-#[tracing::instrument(name = "resume", level = "debug", skip_all, fields(instance = %id))]
+#[tracing::instrument(name = "resume", level = "debug", skip_all)]
 pub(super) async fn try_release(
     target: &MigrationTarget,
     id: &InstanceId,
@@ -146,7 +146,7 @@ pub(super) async fn try_release(
     }
 
     if let Err(error) = target.machine.failpoint("target-filling").await {
-        tracing::warn!(instance = %id, "ignoring error after container resumed: {error:#}");
+        tracing::warn!("ignoring error after container resumed: {error:#}");
     }
 
     Ok(frozen_us)
@@ -191,7 +191,7 @@ async fn sync_files(machine: &Machine, id: &InstanceId) {
         trees(machine, id)?.iter().try_for_each(|(_, dir)| Ok(sync(dir)?))
     });
     if let Err(error) = synced.await {
-        tracing::error!(instance = %id, "failed to sync container files: {error:#}");
+        tracing::error!("failed to sync container files: {error:#}");
     }
 }
 
@@ -210,12 +210,12 @@ async fn connect(
         let released = network.release_to_instance(incoming, &name).await.map(drop);
         if let Err(error) = released.and_then(|()| network.release_outgoing(outgoing).map(drop)) {
             // Not fatal: the packets will be retransmitted.
-            tracing::warn!(instance = %id, "failed to deliver buffered packets: {error}");
+            tracing::warn!("failed to deliver buffered packets: {error}");
         }
     }
 
     if let Err(error) = network.announce(ip) {
-        tracing::warn!(instance = %id, "failed to announce task address: {error}");
+        tracing::warn!("failed to announce task address: {error}");
     }
 
     Ok(())
@@ -228,11 +228,7 @@ async fn unblock_traffic(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<
     for tried in 1.. {
         match network.unblock_ingress(name, ip).await {
             Err(error) if tried < CONNECT_ATTEMPTS => {
-                tracing::warn!(
-                    instance = name,
-                    tried,
-                    "failed to connect the container to the network: {error}"
-                );
+                tracing::warn!(tried, "failed to connect the container to the network: {error}");
                 tokio::time::sleep(CONNECT_RETRY_DELAY).await;
             }
             lowered => return Ok(lowered?),

@@ -28,7 +28,7 @@ use crate::instance::{
 use crate::lifecycle::{
     PacketBuffers, connect, init_of, netns_of, return_packets, watch_after, watch_sidecar,
 };
-use crate::machine::{Machine, blocking};
+use crate::machine::{Machine, blocking, spawn_blocking};
 use crate::probe::{save_health, task_health};
 use crate::transfer::TaskMetadata;
 use crate::transfer::clock::Stopwatch;
@@ -126,7 +126,7 @@ impl PreparedRestore {
         let id = self.id.clone();
         let prioritize = move || FreezePriority::new(&target.machine, &target.node, &id);
         // A failure only slows down the restore.
-        self.priority = tokio::task::spawn_blocking(prioritize).await.ok();
+        self.priority = spawn_blocking(prioritize).await.ok();
     }
 
     /// Undoes [`PreparedRestore::prepare_for_freeze`], in case the source has postponed its freeze.
@@ -148,7 +148,7 @@ impl PreparedRestore {
     }
 
     /// Restores the task. On return the task is frozen and has not executed any code.
-    #[tracing::instrument(level = "debug", skip_all, fields(instance = %self.id))]
+    #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn restore(
         &mut self,
         mut received: ReceivedTask,
@@ -365,7 +365,7 @@ impl PreparedRestore {
     pub(crate) async fn abort(mut self) {
         let Some(incoming) = self.incoming.take().filter(|_| self.buffering) else { return };
         if let Err(error) = return_packets(&self.target.machine, incoming).await {
-            tracing::warn!(instance = %self.id, "failed to forward buffered packets: {error:#}");
+            tracing::warn!("failed to forward buffered packets: {error:#}");
         }
     }
 }
@@ -419,7 +419,7 @@ async fn connect_namespace(
 /// wait for that. Runs in the background while the migration commits.
 fn resolve_peers(machine: &Machine, pid: i32) {
     let machine = machine.clone();
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         let asked = machine.network().and_then(|network| Ok(network.prefetch_peers(pid)?));
         if let Err(error) = asked {
             tracing::debug!(
@@ -436,15 +436,12 @@ fn resolve_peers(machine: &Machine, pid: i32) {
 fn wake_senders(machine: &Machine, id: &InstanceId) {
     let machine = machine.clone();
     let id = id.clone();
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         let wake = |member: &InstanceContainer| Ok(wake_local_senders(&machine.freezer(member)?)?);
         if let Err(error) =
             active_containers(&machine, &id).and_then(|members| members.iter().try_for_each(wake))
         {
-            tracing::debug!(
-                instance = %id,
-                "failed to wake local connections of a restored task: {error:#}"
-            );
+            tracing::debug!("failed to wake local connections of a restored task: {error:#}");
         }
     });
 }

@@ -20,7 +20,7 @@ use super::MigrationTarget;
 use super::budget::{MemoryReservation, max_transfer_bytes};
 use super::filesystems::SpareFiles;
 use crate::instance::{InstanceContainer, list_containers};
-use crate::machine::Machine;
+use crate::machine::{Machine, spawn_blocking};
 use crate::transfer::{
     Pages, STORE_QUEUE_CAPACITY, announced_memfd, container_and_pid, decode, ranges,
 };
@@ -105,7 +105,7 @@ impl PageWriter {
         // memory.
         memory.store(0)?;
         let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
-        let work = tokio::task::spawn_blocking(move || {
+        let work = spawn_blocking(move || {
             while let Some(command) =
                 inbox.blocking_recv().filter(|command| !matches!(command, StoreCommand::Stop))
             {

@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 
 use super::MigrationSource;
 use super::task::DumpCandidate;
+use crate::machine::spawn_blocking;
 
 /// Lists the frozen task's connections to hosts outside the cluster in the background. The kernel
 /// walks its whole conntrack table, which takes milliseconds even if it is empty, so it is asked
@@ -21,7 +22,7 @@ pub(super) fn external_flows(
     let task = source.node.task(&candidate.member.instance);
     let init = candidate.spec.init;
 
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         let task = task?;
         let network = machine.network()?;
 

@@ -21,6 +21,7 @@ use self::steps::Stage;
 use super::MigrationSource;
 use super::engine::Engine;
 use crate::instance::{dump_dir, remove_dump};
+use crate::machine::spawn_blocking;
 
 /// How long a CRIU dump may take before the freeze is reported to the leader, which then starts its
 /// deadline for frozen tasks. A shorter freeze is reported after the dump, because reporting takes
@@ -45,7 +46,7 @@ pub(super) async fn freeze_and_dump(
     let id = freeze.candidate.member.instance.clone();
 
     let (progress, stage) = watch::channel(Stage::Running);
-    let worker = tokio::task::spawn_blocking(move || match remaining.engine {
+    let worker = spawn_blocking(move || match remaining.engine {
         Engine::Criu(engine) => freeze.run(engine, remaining.trees, &progress),
         Engine::PreRestore(engine) => freeze.run(engine, remaining.trees, &progress),
     });
@@ -99,10 +100,7 @@ async fn report_slow_freeze(
     loop {
         sleep(STUCK_DUMP_WARNING_INTERVAL).await;
         let waited = started.elapsed().as_secs();
-        tracing::warn!(
-            instance = %id,
-            "CRIU still holds the container {waited} s after the dump was canceled"
-        );
+        tracing::warn!("CRIU still holds the container {waited} s after the dump was canceled");
     }
 }
 

@@ -5,6 +5,7 @@
 //! retransmitted, and a container stays frozen even without the CRIU process that dumped it.
 
 use std::any::Any;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,10 +18,11 @@ use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, Side};
 use dray_model::spec::MigrationEngine;
 use dray_network::IncomingBuffer;
-use tokio::task::spawn_blocking;
+use tracing::Instrument as _;
 
 use super::{MigrationSource, handover};
 use crate::instance::{FreezePriority, InstanceMap};
+use crate::machine::spawn_blocking;
 
 /// The resources held for a frozen container.
 #[derive(Debug, Default)]
@@ -110,7 +112,7 @@ pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()
     source.machine.failpoint("source-committed").await?;
     if let Some(packets) = packets {
         // Forward the packets first, because clients are waiting.
-        forward_packets(source, id, packets);
+        forward_packets(source, packets);
     }
 
     thaw_volumes(volumes).await;
@@ -129,7 +131,7 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
     };
     let (packets, cost, volumes) = source.frozen.edit(id, take).unwrap_or_default();
     if let Some(packets) = packets {
-        forward_packets(source, id, packets);
+        forward_packets(source, packets);
     }
 
     thaw_volumes(volumes).await;
@@ -140,7 +142,7 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
     if abandon_handover(source, id).await
         && let Err(error) = release_locks(source, id).await
     {
-        tracing::error!(instance = %id, "failed to release the container's file locks: {error:#}");
+        tracing::error!("failed to release the container's file locks: {error:#}");
     }
 
     if outgoing(source, id).is_none_or(|migration| !migration.params.is_postcopy()) {
@@ -150,7 +152,7 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
     let cut_off =
         async { anyhow::Ok(source.machine.network()?.delete_veth(&id.to_string()).await?) };
     if let Err(error) = cut_off.await {
-        tracing::warn!(instance = %id, "failed to delete the container's veth: {error:#}");
+        tracing::warn!("failed to delete the container's veth: {error:#}");
     }
 }
 
@@ -163,7 +165,7 @@ async fn abandon_handover(source: &MigrationSource, id: &InstanceId) -> bool {
 
     let abandoned = source.machine.blocking_for(id, handover::abandon).await;
     abandoned.unwrap_or_else(|error| {
-        tracing::warn!(instance = %id, "failed to remove the container's socket files: {error:#}");
+        tracing::warn!("failed to remove the container's socket files: {error:#}");
         true
     })
 }
@@ -215,30 +217,28 @@ const RELAY_TIME: Duration = Duration::from_secs(2);
 
 /// Forwards a task's buffered packets to the node that now owns the task. If no other node owns it,
 /// releases them to the overlay network.
-fn forward_packets(source: &MigrationSource, id: &InstanceId, packets: IncomingBuffer) {
+fn forward_packets(source: &MigrationSource, packets: IncomingBuffer) {
     let owner = source.node.assignment().routes.get(&packets.address()).copied();
     let source = source.clone();
-    let id = id.clone();
-    tokio::spawn(async move {
-        let sent = async {
-            let network = source.machine.network()?;
-            anyhow::Ok(match owner.filter(|&node| node != network.spec().underlay) {
-                Some(node) => network.relay_to_node(packets, node, RELAY_TIME).await?,
-                None => network.release_to_tunnel(packets).await?,
-            })
-        };
-
-        match sent.await {
-            Ok(released) => {
-                tracing::debug!(
-                    instance = %id,
-                    frames = released.frames,
-                    "forwarded buffered packets"
-                )
-            }
-            Err(error) => {
-                tracing::warn!(instance = %id, "failed to forward buffered packets: {error:#}")
-            }
+    let forward = async move {
+        match relay_packets(&source, packets, owner).await {
+            Ok(frames) => tracing::debug!(frames, "forwarded buffered packets"),
+            Err(error) => tracing::warn!("failed to forward buffered packets: {error:#}"),
         }
-    });
+    };
+    tokio::spawn(forward.in_current_span());
+}
+
+/// Returns the number of frames that were sent.
+async fn relay_packets(
+    source: &MigrationSource,
+    packets: IncomingBuffer,
+    owner: Option<Ipv4Addr>,
+) -> Result<u32> {
+    let network = source.machine.network()?;
+    let released = match owner.filter(|&node| node != network.spec().underlay) {
+        Some(node) => network.relay_to_node(packets, node, RELAY_TIME).await?,
+        None => network.release_to_tunnel(packets).await?,
+    };
+    Ok(released.frames)
 }

@@ -51,7 +51,7 @@ use super::transient::TransientBlockers;
 use super::trees::FileSender;
 use super::{MigrationSource, stop_and_copy, thaw};
 use crate::instance::lift_io_limits;
-use crate::machine::{Machine, blocking};
+use crate::machine::{Machine, blocking, spawn_blocking};
 use crate::transfer::{CHUNK_BYTES, PageStreamWriter};
 
 /// Maximum number of times to retry freezing a container after a transient condition prevents its
@@ -95,6 +95,7 @@ pub(super) fn failed_while_running(cause: anyhow::Error) -> TransferFailure {
 }
 
 /// Sends a container to a migration's target. On success, the container is left frozen.
+#[tracing::instrument(skip_all, fields(migration = %migration.migration, to = %migration.peer))]
 pub(crate) async fn send(
     source: &MigrationSource,
     id: &InstanceId,
@@ -104,7 +105,7 @@ pub(crate) async fn send(
     match try_send(source, id, migration, cancel).await {
         Ok(stats) => InstanceEvent::Sent { stats },
         Err(TransferFailure { cause, frozen, stats }) => {
-            tracing::warn!(instance = %id, frozen, "failed to send container: {cause:#}");
+            tracing::warn!(frozen, "failed to send container: {cause:#}");
             if !frozen {
                 unthrottle(source, id).await;
             }
@@ -117,7 +118,7 @@ pub(crate) async fn send(
 /// Restores the CPU quota of a container that keeps running, if it was throttled.
 pub(super) async fn unthrottle(source: &MigrationSource, id: &InstanceId) {
     if let Err(error) = source.machine.blocking_for(id, lift_throttle).await {
-        tracing::error!(instance = %id, "failed to restore the container's CPU quota: {error:#}");
+        tracing::error!("failed to restore the container's CPU quota: {error:#}");
     }
 }
 
@@ -425,7 +426,7 @@ impl OutgoingTransfer<'_> {
 
         if let Err(error) = result {
             // Dropping the senders releases the task's page tracking, which can take long.
-            tokio::task::spawn_blocking(move || drop((engine, trees))).await?;
+            spawn_blocking(move || drop((engine, trees))).await?;
             return Err(error);
         }
 
@@ -506,11 +507,7 @@ impl OutgoingTransfer<'_> {
                 }
             };
 
-            tracing::info!(
-                instance = %self.id,
-                tries,
-                "retrying freeze after a transient blocker: {cause:#}"
-            );
+            tracing::info!(tries, "retrying freeze after a transient blocker: {cause:#}");
             let thawed = thaw::thaw_detached(source, self.id, ip, Some(packets)).await;
             thawed.map_err(|cause| TransferFailure::new(cause, true))?;
             self.candidate.clear_dumps().map_err(failed_while_running)?;

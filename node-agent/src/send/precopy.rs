@@ -135,7 +135,6 @@ impl Precopy {
 
                     self.stream.outbox.lift_limit();
                     tracing::info!(
-                        instance = %self.id,
                         rounds = self.rounds.len(),
                         reason = &*decision.reason,
                         "freezing task"
@@ -227,7 +226,7 @@ impl Precopy {
             self.converge.next(&measured, freeze_instruction(&self.source, self.migration_id()));
         state.measured = measured;
         state.converged = decision.converged;
-        tracing::debug!(instance = %self.id, ?measured, ?decision, "pre-copy decision");
+        tracing::debug!(?measured, ?decision, "pre-copy decision");
         if let Some(reporter) = &self.reporter {
             reporter.report_decision(&decision, self.round_number(), pending_bytes);
         }

@@ -24,7 +24,7 @@ use super::task::DumpCandidate;
 use super::trees::{self, FileSender, SentFiles};
 use super::volumes::VolumeSender;
 use crate::instance::{InstanceContainer, Links, list_containers, read_totals};
-use crate::machine::Machine;
+use crate::machine::{Machine, spawn_blocking};
 use crate::probe::load_health;
 use crate::transfer::clock::{micros, step};
 use crate::transfer::{Archive, Outbox, OutboxItem, SidecarMetadata, TaskMetadata};
@@ -35,7 +35,7 @@ const FLOWS_AGE_MAX: Duration = Duration::from_millis(50);
 
 /// Sends the CRIU images and the remaining state, and waits until the target confirms that it has
 /// received everything.
-#[tracing::instrument(name = "transfer", level = "debug", skip_all, fields(instance = %candidate.member.instance))]
+#[tracing::instrument(name = "transfer", level = "debug", skip_all)]
 pub(super) async fn send_final_state(
     source: &MigrationSource,
     candidate: &DumpCandidate,
@@ -186,7 +186,7 @@ fn sidecar_metadata(
 fn final_totals(machine: &Machine, candidate: &DumpCandidate) -> JoinHandle<BTreeMap<u32, Totals>> {
     let machine = machine.clone();
     let members: Vec<_> = candidate.all().map(|one| one.member.clone()).collect();
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         let links = Links::read();
         members
             .iter()

@@ -29,7 +29,7 @@ pub(crate) async fn thaw(source: &MigrationSource, id: &InstanceId) -> InstanceE
         Ok(()) => InstanceEvent::Thawed,
         // Nothing is lost: the container stays frozen.
         Err(error) => {
-            tracing::error!(instance = %id, "failed to thaw container: {error:#}");
+            tracing::error!("failed to thaw container: {error:#}");
             tokio::time::sleep(THAW_RETRY_DELAY).await;
             InstanceEvent::ThawFailed { message: format!("{error:#}") }
         }
@@ -72,7 +72,7 @@ pub(crate) async fn thaw_detached(
     if let Some(packets) = packets
         && let Err(error) = network.release_to_instance(packets, &name).await
     {
-        tracing::warn!(instance = %id, "failed to deliver buffered packets: {error}");
+        tracing::warn!("failed to deliver buffered packets: {error}");
     }
 
     remove_dump(&source.machine, id).await;

@@ -23,7 +23,7 @@ use super::outgoing::{OutgoingTransfer, TransferRequest};
 use super::stream::{CheckpointMessages, MigrationStream};
 use super::task::DumpCandidate;
 use super::{MigrationSource, thaw};
-use crate::machine::blocking;
+use crate::machine::{blocking, spawn_blocking};
 use crate::rpc::{self, ResponseSender};
 use crate::storage::checkpoint::{
     CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer, CheckpointWriter,
@@ -33,6 +33,7 @@ use crate::transfer::clock::micros;
 
 /// Takes a checkpoint and resumes the container. The container stays frozen if it is to be stopped
 /// afterwards, or if thawing fails.
+#[tracing::instrument(name = "checkpoint", skip_all, fields(checkpoint = %assigned.checkpoint))]
 pub(crate) async fn take_checkpoint(
     source: &MigrationSource,
     id: &InstanceId,
@@ -53,12 +54,7 @@ pub(crate) async fn take_checkpoint(
     match taken {
         Ok(event) => event,
         Err(TransferFailure { cause, frozen, .. }) => {
-            tracing::warn!(
-                instance = %id,
-                checkpoint = %assigned.checkpoint,
-                frozen,
-                "failed to take checkpoint: {cause:#}"
-            );
+            tracing::warn!(frozen, "failed to take checkpoint: {cause:#}");
 
             if !frozen {
                 unthrottle(source, id).await;
@@ -95,7 +91,7 @@ impl CheckpointJob<'_> {
         let writer =
             self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
-        let writing = tokio::task::spawn_blocking(move || write(writer, messages, &responses));
+        let writing = spawn_blocking(move || write(writer, messages, &responses));
 
         let request = TransferRequest {
             params,

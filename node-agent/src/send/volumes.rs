@@ -18,11 +18,12 @@ use dray_model::assignment::VolumeAction;
 use dray_proto::internal::MigrateVolume;
 use dray_proto::internal::migrate_request::Message;
 use dray_volume::{VolumeFreezeGuard, compared_bytes, freeze, list_cached};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 
 use super::outgoing::OutgoingTransfer;
 use super::stream::MigrationStream;
 use crate::instance::{notices_opens, volumes};
+use crate::machine::spawn_blocking;
 use crate::machine::volume_links::{SenderGuard, unshared};
 use crate::rpc::chunk_reader;
 use crate::transfer::{

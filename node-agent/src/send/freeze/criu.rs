@@ -8,9 +8,10 @@ use dray_migration::dump::DumpPhases;
 use dray_migration::{FrozenDump, PreparedDump};
 use dray_model::spec::MigrationEngine;
 use parking_lot::Mutex;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 
 use super::steps::{DumpedProcesses, Freeze, FreezeEngine};
+use crate::machine::spawn_blocking;
 use crate::send::engine::{CriuEngine, Engine};
 use crate::send::frozen::HeldProcesses;
 use crate::send::memory::{MemorySender, Scans};
@@ -71,7 +72,6 @@ impl FreezeEngine for CriuEngine {
         held.criu = Some(criu);
         if !excluded.is_empty() && !memory_excluded {
             tracing::warn!(
-                instance = %freeze.id(),
                 "CRIU dumped all memory again, which lengthens the freeze; check that the kernel \
                  has CONFIG_FANOTIFY_ACCESS_PERMISSIONS"
             );

@@ -8,9 +8,9 @@ use dray_migration::verify;
 use dray_model::spec::MigrationEngine;
 use dray_prerestore::{Error, FrozenScan, StoppedThreads, Unsupported, Update};
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
 use super::steps::{DumpedProcesses, Freeze, FreezeEngine};
+use crate::machine::spawn_blocking;
 use crate::send::engine::{Engine, PreRestoreEngine};
 use crate::send::frozen::HeldProcesses;
 

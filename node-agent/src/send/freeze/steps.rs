@@ -22,11 +22,12 @@ use dray_model::spec::MigrationEngine;
 use dray_network::{Flow, IncomingBuffer};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tracing::instrument;
+use tracing::{Span, instrument};
 
 use crate::instance::{FreezePriority, lift_io_limits};
+use crate::machine::spawn_blocking;
 use crate::send::MigrationSource;
 use crate::send::engine::Engine;
 use crate::send::flows::external_flows;
@@ -158,7 +159,7 @@ struct Stopped<E: FreezeEngine> {
 }
 
 impl Freeze {
-    #[instrument(name = "freeze", level = "debug", skip_all, fields(instance = %self.id()))]
+    #[instrument(name = "freeze", level = "debug", skip_all)]
     pub(super) fn run<E: FreezeEngine>(
         &self,
         mut engine: E,
@@ -259,7 +260,8 @@ impl Freeze {
     ) -> Result<(PendingSockets, E::Scanned)> {
         thread::scope(|scope| {
             // The scan is CPU-bound, while this thread mostly waits for the kernel.
-            let scanning = scope.spawn(|| engine.scan(self));
+            let span = Span::current();
+            let scanning = scope.spawn(move || span.in_scope(|| engine.scan(self)));
             let sockets = self.isolate_network(packets);
 
             let scans = scanning.join().map_err(|_| anyhow!("worker thread panicked"))?;
@@ -325,7 +327,7 @@ impl Freeze {
     /// Ends an attempt that has failed before the task was stopped.
     fn keep_running(&self, packets: IncomingBuffer, cause: anyhow::Error) -> FreezeFailure {
         if let Err(error) = self.undo(packets) {
-            tracing::warn!(instance = %self.id(), "failed to resume container: {error:#}");
+            tracing::warn!("failed to resume container: {error:#}");
         }
         TaskState::Running.because(cause)
     }
