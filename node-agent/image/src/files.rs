@@ -177,7 +177,9 @@ fn high_owners(layer: &Path) -> io::Result<BTreeSet<u32>> {
     let value: Vec<u8> = high.iter().flat_map(|id| id.to_le_bytes()).collect();
 
     // Best effort: if caching fails, the next call scans the layer again.
-    let _cached = lsetxattr(layer, HIGH_OWNERS, &value, XattrFlags::empty());
+    if let Err(error) = lsetxattr(layer, HIGH_OWNERS, &value, XattrFlags::empty()) {
+        tracing::debug!(?layer, "failed to cache a layer's owners: {error}");
+    }
     Ok(high)
 }
 

@@ -68,6 +68,7 @@ impl ImageStore {
         let blobs = sweep.remove_others(&self.blobs_dir(), &needed.blobs)?;
         let layers = sweep.remove_others(&self.layers_dir(), &needed.layers)?;
 
+        tracing::debug!(blobs = blobs.len(), layers = layers.len(), "removed unused image data");
         if sweep.failures.is_empty() {
             Ok(GcSummary { blobs, layers, blob_bytes: sweep.blob_bytes })
         } else {

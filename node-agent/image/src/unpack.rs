@@ -200,6 +200,8 @@ impl ImageStore {
             layer::unpack(self.reserve.guard(tar), &new.root(), limits)
         })?;
         new.publish().map_err(LayerError::Publish)?;
+
+        tracing::debug!(layer = %layer.diff_id, bytes, "unpacked layer");
         Ok(bytes)
     }
 }

@@ -80,7 +80,9 @@ impl DeviceNumbers {
         let mut pool = self.lock();
         // A file system can outlive its removal. Its number would go to the container's first
         // mount.
-        let _occupied = pool.occupy(&[]);
+        if let Err(error) = pool.occupy(&[]) {
+            tracing::warn!("failed to occupy free device numbers: {error}");
+        }
 
         pool.setups += 1;
         SetupGuard(self)
@@ -120,6 +122,7 @@ impl Chooser<'_> {
             }
 
             if deadline.is_none_or(|deadline| Instant::now() > deadline) {
+                tracing::debug!(minor = wanted, "device number is taken; using another");
                 return create();
             }
             std::thread::sleep(RETRY_DELAY);

@@ -134,7 +134,10 @@ impl Handover {
                 if entry.file_name().as_bytes().starts_with(MemfdOrigin::STAND_IN_PREFIX.as_bytes())
                 {
                     // The container must be thawed even if it has put a directory there.
-                    let _removed = fs::remove_file(filesystem.mount.join(entry.file_name()));
+                    let path = filesystem.mount.join(entry.file_name());
+                    if let Err(error) = fs::remove_file(&path) {
+                        tracing::warn!(?path, "failed to remove a stand-in file: {error}");
+                    }
                 }
             }
         }

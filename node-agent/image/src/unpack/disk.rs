@@ -98,7 +98,9 @@ impl NewLayer {
 impl Drop for NewLayer {
     fn drop(&mut self) {
         // The next garbage collection tries again.
-        let _left = self.disk().unmount();
+        if let Err(error) = self.disk().unmount() {
+            tracing::warn!(dir = ?self.dir.path(), "failed to unmount a new layer: {error}");
+        }
     }
 }
 

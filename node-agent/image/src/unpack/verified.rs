@@ -21,8 +21,12 @@ impl ImageStore {
 
     pub(crate) fn mark_verified(&self, layer: &Layer, bytes: u64) {
         let blob = self.blob_path(&layer.blob.digest);
+        let value = bytes.to_le_bytes();
+
         // Best effort: on failure, the blob is verified again next time.
-        let _ = setxattr(blob, attribute(layer), &bytes.to_le_bytes(), XattrFlags::empty());
+        if let Err(error) = setxattr(blob, attribute(layer), &value, XattrFlags::empty()) {
+            tracing::debug!(layer = %layer.diff_id, "failed to mark a layer as verified: {error}");
+        }
     }
 }
 

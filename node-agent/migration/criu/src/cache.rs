@@ -65,6 +65,7 @@ impl KernelCache {
         }
 
         if !is_tmpfs(Path::new(FALLBACK_DIR)) {
+            tracing::warn!("CRIU has no tmpfs for its cache, and probes the kernel at every start");
             return Ok(Self::Native);
         }
 

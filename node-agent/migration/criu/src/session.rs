@@ -410,7 +410,8 @@ impl CriuSession {
 
 impl Drop for CriuSession {
     fn drop(&mut self) {
-        let _status = self.close_and_wait();
+        let status = self.close_and_wait();
+        tracing::debug!(pid = self.child.id(), "CRIU has ended: {status}");
     }
 }
 

@@ -19,6 +19,7 @@ use dray_inspect::spec::DumpSpec;
 use dray_inspect::verify::EarlyInspection;
 use dray_linux::error::OsContext;
 use dray_memory::exclude::{ExcludedMemory, exclude_memory};
+use dray_process::error::chain;
 use dray_process::freezer::FREEZE_TIMEOUT;
 use dray_process::threads::BackgroundJob;
 use nix::fcntl::Flock;
@@ -131,7 +132,9 @@ impl ContainerDump {
 
     /// Releases the container for a caller that has an error already.
     pub(super) fn abandon(&mut self) {
-        let _released = self.release();
+        if let Err(error) = self.release() {
+            tracing::warn!(init = self.init(), "failed to end a CRIU dump: {}", chain(&error));
+        }
     }
 
     /// Repeats the checks that the container could have undone since the freeze.

@@ -160,7 +160,9 @@ fn delegate(own: &Hierarchy, root: &Hierarchy, wanted: &str) -> Result<(), Layou
         let file = dir.join("cgroup.subtree_control");
         // Best effort: the io controller may not be delegated to this cgroup, and everything else
         // works without it.
-        let _not_given = fs::write(&file, "+io");
+        if let Err(error) = fs::write(&file, "+io") {
+            tracing::debug!(?dir, "failed to enable the io controller: {error}");
+        }
         write(file, wanted)
     })
 }

@@ -65,6 +65,7 @@ impl Runtime {
         let recorded = self.last_state(instance).ok().flatten().map(|state| state.shim);
         let shim = recorded.map_or(Ok(None), ProcessHandle::open)?;
         if let Some(shim) = &shim {
+            tracing::warn!(%instance, "killing the container's shim, which doesn't respond");
             shim.kill()?;
             reap(shim)?;
         }

@@ -192,7 +192,12 @@ impl Runtime {
         if is_mount_point(mount) {
             // Unmounting would flush the files too, but while other containers wait for their
             // numbers.
-            let _failed_layer = File::open(mount).map(syncfs);
+            if let Err(error) = File::open(mount).and_then(|root| Ok(syncfs(root)?)) {
+                tracing::debug!(
+                    ?mount,
+                    "failed to flush a file system before its removal: {error}"
+                );
+            }
         }
 
         let _chooser = self.device_numbers.chooser();

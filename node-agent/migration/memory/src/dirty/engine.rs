@@ -11,14 +11,18 @@ impl DirtyTracking {
     /// Returns the best dirty-page tracking mechanism that the kernel supports.
     #[must_use]
     pub fn detect() -> Self {
-        let protects =
-            protect::create_uffd().and_then(|uffd| protect::enable_async(uffd.as_fd())).is_ok();
-        if protects {
-            Self::WriteProtect
-        } else if entries::soft_dirty_supported().unwrap_or(false) {
-            Self::SoftDirty
-        } else {
-            Self::None
+        match protect::create_uffd().and_then(|uffd| protect::enable_async(uffd.as_fd())) {
+            Ok(_) => return Self::WriteProtect,
+            Err(error) => tracing::debug!("write protection can't track dirty pages: {error}"),
+        }
+
+        match entries::soft_dirty_supported() {
+            Ok(true) => Self::SoftDirty,
+            Ok(false) => Self::None,
+            Err(error) => {
+                tracing::warn!("failed to test the kernel's soft-dirty bits: {error}");
+                Self::None
+            }
         }
     }
 }
