@@ -511,9 +511,8 @@ fn assert_tampering_rejected(instructions: &[u8]) {
 
 #[test]
 fn vfork_child_may_call_exec_before_it_stops() {
-    const SPAWN: &str = "import os; os.mkfifo('fifo'); os.posix_spawn('/bin/cat', ['cat'], {}, \
-                         file_actions=[(os.POSIX_SPAWN_OPEN, 0, 'fifo', 0, 0)]); \
-                         exit(os.wait()[1])";
+    const SPAWN: &str = include_str!("spawn_blocked.py");
+
     let dir = tempfile::tempdir().unwrap();
     let mut parent =
         Command::new("/usr/bin/python3").args(["-c", SPAWN]).current_dir(&dir).spawn().unwrap();

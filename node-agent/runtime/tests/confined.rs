@@ -75,9 +75,7 @@ fn seccomp_blocks_forbidden_syscalls() {
 #[test]
 fn kernel_paths_are_masked_or_read_only() {
     let node = Node::new();
-    let script = "exec 2>&1; cat /proc/keys | grep -c .; ls /sys/firmware | grep -c .; echo 1 > \
-                  /proc/sys/kernel/panic; echo 1 > /proc/irq/default_smp_affinity; mkdir /sys/x; \
-                  busybox find /sys/fs/cgroup -name pids.max | while read f; do echo 0 > $f; done";
+    let script = include_str!("scripts/kernel_paths.sh");
     let (_, log) = node.run(&node.script("hidden@1", script));
 
     let expected = [

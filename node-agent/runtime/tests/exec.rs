@@ -43,9 +43,7 @@ fn exec_shares_container_environment() {
     bundle.user = Some("web".into());
 
     let container = node.start(&bundle);
-    let script = "id -u; cat; echo $EXTRA; pwd; ls -d /proc/1; grep -E \
-                  'NoNewPrivs|Seccomp:|CapBnd' /proc/self/status; cat /proc/self/cgroup | grep \
-                  -vc ':/$'; echo oops >&2; exit 4";
+    let script = include_str!("scripts/exec_context.sh");
     let request =
         ExecRequest { env: vec!["EXTRA=more".into()], cwd: Some("/etc".into()), ..request(script) };
     let (exit, out, err) = run(&node, &container, &request, "input\n");

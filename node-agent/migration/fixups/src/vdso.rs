@@ -243,15 +243,9 @@ mod tests {
 
     use super::*;
 
-    /// Spins on the clock. The handler of `SIGUSR1` sleeps until `SIGUSR2`.
-    const SPINNER: &str = "import ctypes, time
-libc = ctypes.CDLL(None)
-libc.signal(10, libc.pause), libc.signal(12, libc.getpid), libc.alarm(120), print(flush=True)
-while True: time.monotonic()";
-
     #[test]
     fn finds_a_handler_that_returns_into_the_vdso() {
-        let (mut child, process) = start(SPINNER);
+        let (mut child, process) = start(include_str!("vdso/spin_on_clock.py"));
 
         // Each signal arrives inside or outside by chance.
         let mut outcomes = [false; 2];
@@ -265,17 +259,9 @@ while True: time.monotonic()";
         child.wait().unwrap();
     }
 
-    /// Declares a page to be its original vDSO (`PR_SET_MM_MAP`), and calls pause(2) from there.
-    const IN_ORIGINAL: &str = "import ctypes, mmap, struct
-libc, page = ctypes.CDLL(None), mmap.mmap(-1, 4096, prot=7)
-address = ctypes.addressof(ctypes.c_char.from_buffer(page))
-page.write(bytes.fromhex('b8220000000f05c3') + struct.pack('4Q', 33, address, 0, 0))
-assert libc.prctl(35, 14, struct.pack('12Q2i', *range(address, address + 11), address + 8, 32, -1), 104, 0) == 0
-libc.alarm(120), print(flush=True), ctypes.CFUNCTYPE(None)(address)()";
-
     #[test]
     fn finds_a_thread_in_the_vdso_of_an_earlier_kernel() {
-        let (mut child, process) = start(IN_ORIGINAL);
+        let (mut child, process) = start(include_str!("vdso/pause_in_original.py"));
         signal_and_wait(&process, Signal::SIGCONT, 'S');
 
         assert_eq!(threads_inside(process.pid).unwrap().len(), 1);

@@ -137,12 +137,7 @@ mod tests {
     fn child_with_clone_vm_is_noticed() {
         use std::process::{Command, Stdio};
 
-        const SCRIPT: &str = "
-import ctypes, os, sys, threading
-libc, stack = ctypes.CDLL(None), ctypes.create_string_buffer(1 << 16)
-threading.Thread(target=libc.pause, daemon=True).start()
-child = libc.clone(libc.pause, ctypes.byref(stack, 1 << 15), int(sys.argv[1]), None)
-os.write(1, b'x'), os.read(0, 1), os.kill(child, 9), os.wait()";
+        const SCRIPT: &str = include_str!("clone_child.py");
 
         for (flags, is_alone) in [(0, true), (libc::CLONE_VM, false)] {
             let mut python = Command::new("/usr/bin/python3")
