@@ -13,11 +13,11 @@ use dray_model::secret::SecretKind::{Config, Secret};
 
 use crate::cmd::context;
 use crate::cmd::{
-    apply, attach, audit, auth, backup, balancer, checkpoint, cluster, commit, completion, convert,
-    cordon, cp, debug, delete, describe, diff, doctor, drain, edit, exec, explain, get, image,
-    ingress, join, join_token, label, leave, local, logs, migrate, namespace, node, pause,
-    port_forward, proxy, rebalance, registry, restart, rollout, run, scale, scheduler, secret,
-    stats, taint, token, top, ui, user, version, volume, wait, why,
+    apply, attach, audit, auth, checkpoint, cluster, completion, convert, cordon, cp, debug,
+    delete, describe, doctor, drain, edit, exec, explain, get, image, ingress, join, join_token,
+    label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy, rebalance,
+    registry, restart, rollout, run, scale, scheduler, secret, taint, task, token, top, ui, user,
+    version, volume, wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -85,8 +85,8 @@ impl Cli {
 pub(crate) enum Command {
     /// Create or update workloads from manifests or Compose files
     Apply(apply::Args),
-    /// Diff manifests against the cluster, or list changes to a task's filesystem
-    Diff(diff::Args),
+    /// Show what applying manifests would change
+    Diff(apply::DiffArgs),
     /// Convert Compose files to manifests
     Convert(convert::Args),
     /// Print a reference manifest with every field, its default and its valid range
@@ -117,18 +117,16 @@ pub(crate) enum Command {
     Attach(attach::Args),
     /// Copy files between a container and the local filesystem
     Cp(cp::Args),
-    /// Display resource usage of nodes and tasks, or the processes of a task
+    /// Show the resource usage of nodes, tasks or containers
     Top(top::Args),
-    /// Display the CPU, memory, network and disk usage of tasks
-    Stats(stats::Args),
+    /// List tasks, or a task's processes or changed files
+    Task(task::Args),
     /// Pause all processes in one or more tasks
     Pause(pause::Args),
     /// Unpause all processes in one or more tasks
     Unpause(pause::Args),
     /// Wait for tasks to exit, then print their exit codes
     Wait(wait::Args),
-    /// Create a new image from a container's changes
-    Commit(commit::Args),
     /// Forward local ports to a task or workload
     PortForward(port_forward::Args),
     /// Run a SOCKS proxy for reaching tasks and workloads by name
@@ -151,10 +149,8 @@ pub(crate) enum Command {
     Uncordon(cordon::UncordonArgs),
     /// Cordon a node and migrate all its tasks to other nodes
     Drain(drain::Args),
-    /// Start or preview the migrations that the balancer recommends
+    /// Even out the load now, or configure automatic rebalancing
     Rebalance(rebalance::Args),
-    /// Show or change the settings for automatic load balancing
-    Balancer(balancer::Args),
     /// Manage the HTTPS ingress, which routes hosts and paths to workloads
     Ingress(ingress::Args),
     /// Explain a task's placement, or the balancer's assessment of a node
@@ -192,9 +188,7 @@ pub(crate) enum Command {
     Doctor(doctor::Args),
     /// Add or remove a scheduler
     Scheduler(scheduler::Args),
-    /// Back up, verify and restore the cluster's state
-    Backup(backup::Args),
-    /// Create a cluster, show its status, rotate its key, or recover it
+    /// Create, inspect, back up, reboot, upgrade or recover a cluster
     Cluster(cluster::Args),
     /// Save connections to clusters under names, and switch between them
     Context(context::Args),
@@ -238,7 +232,7 @@ async fn dispatch(
     let namespace = connection.namespace();
     match command {
         Command::Apply(args) => apply::run(&args, connection, out).await,
-        Command::Diff(args) => diff::run(&args, connection, out).await,
+        Command::Diff(args) => apply::diff(&args, connection, out).await,
         Command::Convert(args) => convert::run(&args, connection, out),
         Command::Explain(_) => explain::run(out),
         Command::Get(args) => get::run(&args, &client()?, namespace, out).await,
@@ -246,16 +240,15 @@ async fn dispatch(
         Command::Delete(args) => delete::run(&args, connection, out).await,
         Command::Scale(args) => scale::run(&args, &client()?, namespace, out).await,
         Command::Restart(args) => restart::run(&args, &client()?, namespace, out).await,
-        Command::Rollout(args) => rollout::run(&args, &client()?, namespace, out).await,
+        Command::Rollout(args) => rollout::run(&args, &client()?, out).await,
         Command::Run(args) => run::run(&args, &client()?, namespace, out).await,
         Command::Logs(args) => logs::run(&args, &client()?, namespace, out).await,
         Command::Exec(args) => exec::run(&args, &client()?, out).await,
         Command::Attach(args) => attach::run(&args, &client()?, out).await,
         Command::Cp(args) => cp::run(&args, &client()?, namespace, out).await,
         Command::Top(args) => top::run(&args, &client()?, namespace, out).await,
-        Command::Stats(args) => stats::run(&args, &client()?, namespace, out).await,
+        Command::Task(args) => task::run(&args, &client()?, out).await,
         Command::Wait(args) => wait::run(&args, &client()?, out).await,
-        Command::Commit(args) => commit::run(&args, &client()?, out).await,
         Command::Pause(args) => pause::run(&args, true, &client()?, out).await,
         Command::Unpause(args) => pause::run(&args, false, &client()?, out).await,
         Command::Edit(args) => edit::run(&args, connection, out).await,
@@ -270,7 +263,6 @@ async fn dispatch(
         Command::Uncordon(args) => cordon::uncordon(&args, &client()?, out).await,
         Command::Drain(args) => drain::run(&args, &client()?, out).await,
         Command::Rebalance(args) => rebalance::run(&args, &client()?, out).await,
-        Command::Balancer(args) => balancer::run(&args, &client()?, out).await,
         Command::Ingress(args) => ingress::run(&args, &client()?, out).await,
         Command::Why(args) => why::run(&args, &client()?, namespace, out).await,
         Command::Taint(args) => taint::run(&args, &client()?, out).await,
@@ -290,7 +282,6 @@ async fn dispatch(
         Command::Leave(args) => leave::run(&args, out).await,
         Command::Doctor(args) => doctor::run(&args, out).await,
         Command::Scheduler(args) => scheduler::run(&args, connection, out).await,
-        Command::Backup(args) => backup::run(&args, connection, out).await,
         Command::Cluster(args) => cluster::run(&args, connection, out).await,
         Command::Context(args) => context::run(&args, connection, out),
         Command::Debug(args) => debug::run(&args, connection, out).await,
@@ -359,15 +350,15 @@ mod tests {
         "run -dit busybox:1",
         "attach box-0 -c main --detach-keys ctrl-x,x",
         "cp -aL box-0:/etc -",
-        "diff box-0 -o json",
-        "stats web box-0 --no-stream",
+        "task changes box-0 -o json",
+        "task processes box-0 -c side",
+        "top containers web box-0 -w",
         "wait box-0 --for ready --timeout 1m",
         "checkpoint list -w --no-headers -l app=redis",
         "exec -it redis-0 -- sh -c ls",
         "port-forward shop 8080:80 9090",
         "port-forward task/shop-0 80 --address 0.0.0.0",
         "proxy",
-        "rollout restart web --no-wait",
         "get pods -o jsonpath={.items[*].name}",
         "context create prod --server a:1 --cert-dir d",
         "proxy --port 9050",
@@ -383,7 +374,7 @@ mod tests {
         "drain node-1 --connections 5m",
         "rebalance",
         "rebalance --max-migrations 3 --dry-run -o json",
-        "balancer --mode consolidate --eagerness 2 --quiet-hours none",
+        "rebalance settings --mode consolidate --eagerness 2 --quiet-hours none",
         "why node node-1 -o json",
         "top tasks web",
         "taint node node-1 gpu old-",
@@ -400,7 +391,6 @@ mod tests {
         "checkpoint create task/redis-0 --name before --leave-running --base redis-0-7 --no-wait \
          -o json",
         "checkpoint list -o wide",
-        "checkpoint describe before",
         "checkpoint restore before",
         "checkpoint restore checkpoint/before --as redis-copy",
         "checkpoint delete before after",
@@ -417,6 +407,9 @@ mod tests {
         "auth can-i delete workload -n shop",
         "audit --since 1h --user alice",
         "cluster status",
+        "cluster backup f",
+        "cluster verify-backup f --cluster-key k",
+        "cluster restore f --dry-run",
         "scheduler add 192.0.2.4:7000",
         "scheduler remove 3 --dry-run",
         "cluster init root@a --packages d --scheduler-setting timing.tick_ms=100",
@@ -500,6 +493,7 @@ mod tests {
             "migrate redis-0 --copy-timeout 500us",
             "drain node-1 --wait --no-wait",
             "rebalance --max-migrations 0",
+            "rebalance --dry-run settings --mode off",
             "checkpoint",
             "checkpoint create",
             "checkpoint export",

@@ -56,7 +56,7 @@ test("a suggestion relieves a contended node", async ({ page, open }) => {
   run("indexer", BUSY, { container: resources("20m", "32Mi", "130m") });
   run("search", BUSY, { container: resources("20m", "32Mi", "220m") });
   ["node-2", "node-3"].forEach((node) => ctl(`uncordon ${node}`));
-  ctl("balancer --mode suggest");
+  ctl("rebalance settings --mode suggest");
   await open("balancer");
   await expect(button(page, "Apply…").first()).toBeVisible({ timeout: 300_000 });
   await capture(page, "suggestion");

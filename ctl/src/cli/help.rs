@@ -10,11 +10,11 @@ use super::Cli;
 /// it.
 pub(super) const TOPICS: [(&str, &str); 9] = [
     ("Deploy", "apply diff run edit scale restart rollout delete ingress convert explain"),
-    ("Inspect", "get describe logs top stats why wait ui"),
-    ("Containers", "exec attach cp port-forward proxy pause unpause commit"),
-    ("Live migration and load balancing", "migrate cancel drain rebalance balancer checkpoint"),
+    ("Inspect", "get describe logs top task why wait ui"),
+    ("Containers", "exec attach cp port-forward proxy pause unpause"),
+    ("Live migration and load balancing", "migrate cancel drain rebalance checkpoint"),
     ("Images, volumes and secrets", "image registry volume secret config"),
-    ("Nodes and clusters", "cordon uncordon label taint namespace backup local debug"),
+    ("Nodes and clusters", "cordon uncordon label taint namespace local debug"),
     ("Installation", "cluster node scheduler join-token join leave doctor"),
     ("Access", "user token auth audit"),
     ("Settings", "context completion version"),

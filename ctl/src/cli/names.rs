@@ -67,7 +67,7 @@ mod tests {
     /// Arguments that their command qualifies, because their meaning depends on other words. See
     /// also `tests/namespaces`.
     const QUALIFIED_BY_COMMAND: &str = "get:target describe:target delete:target edit:target \
-                                        scale:target restart:target why:subject top:name \
+                                        scale:target restart:target why:subject \
                                         cp:source cp:destination";
 
     #[test]
@@ -113,7 +113,7 @@ mod tests {
             ("secret show tls/key.pem", r#""tls.shop/key.pem""#),
             ("config rm a b", r#"["a.shop", "b.shop"]"#),
             ("checkpoint export before", r#""before.shop""#),
-            ("commit box-0 tools:2", r#"name: "tools:2""#),
+            ("image commit box-0 tools:2", r#"name: "tools:2""#),
             ("scale workload web --replicas 1", r#"["workload", "web"]"#),
         ] {
             let parsed = format!(

@@ -85,8 +85,14 @@ impl Args {
     }
 }
 
-/// The manifest arguments of `clusterctl diff -f`.
+const DIFF_EXAMPLES: &str = "\
+Examples:
+  clusterctl diff -f redis.yaml
+
+Exit codes: 0 no differences, 1 differences found, 2 failure.";
+
 #[derive(Debug, clap::Args)]
+#[command(after_help = DIFF_EXAMPLES)]
 pub(crate) struct DiffArgs {
     /// Manifest, Compose file, or directory containing either (- for stdin)
     #[arg(short = 'f', long = "filename", required = true, value_name = "FILE")]
@@ -141,7 +147,7 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `clusterctl diff -f`. Exits with 0 if nothing would change, 1 if something would, and 2 on
+/// Runs `clusterctl diff`. Exits with 0 if nothing would change, 1 if something would, and 2 on
 /// error.
 pub(crate) async fn diff(
     args: &DiffArgs,

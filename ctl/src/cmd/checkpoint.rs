@@ -14,7 +14,6 @@ use dray_proto::v1::RestoreCheckpointRequest;
 use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 
 use super::{get, style};
-use crate::cmd::describe;
 use crate::deletion::{self, DeleteOptions};
 use crate::error::UsageError;
 use crate::object::{Object, ObjectKind, ObjectSelection, bare_name, bare_names};
@@ -38,10 +37,6 @@ Examples:
 
   # Watch for changes
   clusterctl checkpoint list -w";
-
-const DESCRIBE_EXAMPLES: &str = "\
-Examples:
-  clusterctl checkpoint describe redis-0-57";
 
 const RESTORE_EXAMPLES: &str = "\
 Examples:
@@ -89,13 +84,6 @@ enum Command {
     /// List checkpoints
     #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
     List(get::ListOptions),
-    /// Show details and recent events of checkpoints
-    #[command(after_help = DESCRIBE_EXAMPLES)]
-    Describe {
-        /// Checkpoint names
-        #[arg(required = true, value_name = "CHECKPOINT")]
-        names: Vec<String>,
-    },
     /// Restore a task from a checkpoint, or start a new workload from one
     #[command(after_help = RESTORE_EXAMPLES)]
     Restore {
@@ -162,10 +150,6 @@ pub(crate) async fn run(
         Command::Create(args) => return create::run(args, client, out).await,
         Command::List(listing) => {
             return get::list(ObjectKind::Checkpoint, listing, client, namespace, out).await;
-        }
-        Command::Describe { names } => {
-            let names = bare_names(ObjectKind::Checkpoint, names)?;
-            describe::describe_objects(client, ObjectKind::Checkpoint, &names, out).await?
         }
         Command::Restore { name, as_workload, allow_file_renumbering, wait, dry_run } => {
             let name = bare_name(ObjectKind::Checkpoint, name)?;

@@ -1,11 +1,13 @@
-//! `cluster`: creates, recovers or resumes a cluster, shows its status, reboots it, and handles its
-//! key.
+//! `cluster`: creates, backs up, restores, recovers or resumes a cluster, shows its status, reboots
+//! it, and handles its key.
 
+mod backup;
 mod init;
 mod key;
 mod maintenance;
-pub(super) mod recovery;
+mod recovery;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
@@ -59,6 +61,33 @@ enum Command {
         #[arg(long)]
         force: bool,
     },
+    /// Save the cluster's state to a file. Works without a quorum
+    #[command(after_help = backup::BACKUP_HELP)]
+    Backup {
+        /// The file to write
+        file: PathBuf,
+    },
+    /// Check that a backup is intact and opens with a key. Needs no cluster
+    #[command(after_help = backup::VERIFY_HELP)]
+    VerifyBackup {
+        /// The backup
+        file: PathBuf,
+        /// The file that `clusterctl cluster key` prints
+        #[arg(long, value_name = "FILE")]
+        cluster_key: PathBuf,
+        /// Output format
+        #[arg(short, long, default_value = "table")]
+        output: Format,
+    },
+    /// Restore a backup on a scheduler that has no data
+    #[command(after_help = backup::RESTORE_HELP)]
+    Restore {
+        /// The backup
+        file: PathBuf,
+        /// Validate the request without making changes
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Continue with one scheduler after the quorum is lost for good
     Recover(recovery::RecoverArgs),
     /// Show how the nodes differ from a cluster that is on hold, and adopt what they run
@@ -97,6 +126,14 @@ pub(crate) async fn run(
     match &args.command {
         Command::Status { output } => show(*output, &connection.client()?, out).await,
         Command::Bootstrap { force } => bootstrap(*force, &connection.client()?, out).await,
+        Command::Backup { file } => backup::create(file, &connection.client()?, out).await,
+        Command::VerifyBackup { file, cluster_key, output } => {
+            backup::verify(file, cluster_key, *output, out)?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Restore { file, dry_run } => {
+            backup::restore(file, *dry_run, &connection.client()?, out).await
+        }
         Command::Recover(args) => recovery::recover(args, &connection.client()?, out).await,
         Command::Resume(args) => recovery::resume(args, &connection.client()?, out).await,
         Command::Init(args) => init::run(args, connection.context.as_deref(), out).await,

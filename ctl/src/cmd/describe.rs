@@ -48,7 +48,7 @@ pub(crate) async fn run(
 }
 
 /// Prints the `clusterctl describe` output for the named objects of one kind.
-pub(super) async fn describe_objects(
+async fn describe_objects(
     client: &Client,
     kind: ObjectKind,
     names: &[String],

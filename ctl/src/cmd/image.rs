@@ -2,6 +2,7 @@
 //! `import`, `list`, `tag` and `delete`.
 
 pub(crate) mod build;
+mod commit;
 mod export;
 mod inspect;
 mod names;
@@ -82,6 +83,8 @@ If you import a new image under the same name, the old one is garbage-collected 
 enum Command {
     /// Build an image from a Dockerfile and import it into the cluster
     Build(build::Args),
+    /// Create an image from a container's changes
+    Commit(commit::Args),
     /// Pull images from a registry
     Pull(remote::PullArgs),
     /// Push an image from the cluster to a registry, or from this machine to the cluster
@@ -150,6 +153,7 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Build(args) => build::run(args, client, out).await?,
+        Command::Commit(args) => return commit::run(args, client, out).await,
         Command::Pull(args) => remote::pull(args, client, out).await?,
         Command::Push(args) => remote::push(args, client, out).await?,
         Command::Search(args) => remote::search(args, client, out).await?,
@@ -214,12 +218,7 @@ async fn import(
 
 /// Prints the container images that a command produced. Human-readable output includes the verb
 /// `done`, such as "imported".
-pub(super) fn report(
-    out: &mut Printer,
-    images: Vec<Image>,
-    done: &str,
-    format: Format,
-) -> anyhow::Result<()> {
+fn report(out: &mut Printer, images: Vec<Image>, done: &str, format: Format) -> anyhow::Result<()> {
     match format {
         Format::Table | Format::Wide => {
             for image in images {

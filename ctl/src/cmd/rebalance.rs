@@ -1,6 +1,8 @@
 //! `clusterctl rebalance`: prints and starts the live migrations that the scheduler recommends to
 //! relieve overloaded nodes, and lists the tasks that would benefit but can't be migrated.
 
+mod settings;
+
 use std::process::ExitCode;
 
 use dray_api::Object as _;
@@ -30,6 +32,9 @@ Examples:
   # Start the migrations and return immediately
   clusterctl rebalance --no-wait
 
+  # Stop rebalancing automatically
+  clusterctl rebalance settings --mode off
+
 This command runs the balancer's plan regardless of its mode and quiet hours. A task is migrated to:
   - free capacity for a pending task
   - leave a node that no longer satisfies its placement constraints
@@ -41,10 +46,13 @@ The exit code is 1 if a migration is aborted; the task then keeps running on its
 Ctrl-C only stops waiting; the migrations continue.";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
     /// Maximum number of migrations to start, from 1 to 100
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100))]
     max_migrations: u32,
     #[command(flatten)]
     wait: WaitFlags,
@@ -56,12 +64,22 @@ pub(crate) struct Args {
     output: Format,
 }
 
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Show or change when the cluster rebalances by itself
+    Settings(settings::Args),
+}
+
 /// Runs `clusterctl rebalance`.
 pub(crate) async fn run(
     args: &Args,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
+    if let Some(Command::Settings(args)) = &args.command {
+        return settings::run(args, client, out).await;
+    }
+
     let request = RebalanceRequest {
         max_migrations: Some(args.max_migrations),
         request_id: request_id(),

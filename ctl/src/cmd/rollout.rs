@@ -13,7 +13,6 @@ use dray_proto::v1::{
     PauseRolloutRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload, WorkloadStatus,
 };
 
-use super::restart;
 use crate::object::{ObjectKind, bare_name, is_job, runs, workload_status};
 use crate::output::Printer;
 use crate::output::text::{age, dry_suffix};
@@ -77,8 +76,6 @@ enum Command {
     /// Roll back to a previous revision
     #[command(after_help = UNDO_EXAMPLES)]
     Undo(UndoArgs),
-    /// Replace all tasks of a workload by a rolling update, like `clusterctl restart`
-    Restart(restart::Args),
     /// Pause a rollout
     #[command(after_help = PAUSE_EXAMPLES)]
     Pause {
@@ -112,7 +109,6 @@ struct UndoArgs {
 pub(crate) async fn run(
     args: &Args,
     client: &Client,
-    namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
@@ -121,7 +117,6 @@ pub(crate) async fn run(
             wait_until_ready(client, vec![WaitGoal::last_applied(&found)], out).await?;
         }
         Command::History { workload } => history(&find(client, workload).await?, out)?,
-        Command::Restart(args) => return restart::run(args, client, namespace, out).await,
         Command::Undo(args) => undo(args, client, out).await?,
         Command::Pause { workload } => set_paused(workload, true, client, out).await?,
         Command::Resume { workload } => set_paused(workload, false, client, out).await?,

@@ -41,7 +41,7 @@ daemons() { for number; do ssh "root@192.0.2.$number" 'cat /run/dray-*.pid'; don
 
 # Starts Redis on node $1, and a client on machine a that counts over one connection until stop_client.
 start_client() {
-    clusterctl balancer --mode off
+    clusterctl rebalance settings --mode off
     clusterctl image import "$repository/target/images/redis.tar"
     clusterctl apply -f "$repository/examples/redis.yaml"
     [[ $(node_of redis-0) == "$1" ]] || clusterctl migrate redis-0 --to "$1"

@@ -242,7 +242,7 @@ impl Cluster {
             .inspect_err(|_| cluster.print_diagnostics())?;
 
         // Disable the load balancer, because most tests control placement themselves.
-        cluster.ctl(&["balancer", "--mode", "off"])?;
+        cluster.ctl(&["rebalance", "settings", "--mode", "off"])?;
         cluster.markers = ClusterMarkers::of(&cluster)?;
         cluster.baseline = LinkBaseline::of(&cluster)?;
 

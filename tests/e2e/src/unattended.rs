@@ -58,7 +58,7 @@ pub struct Damage {
 pub fn deploy(cluster: &Cluster) -> Result<()> {
     cluster.enable_ingress(&[])?;
     cluster.import("redis")?;
-    cluster.ctl(&["balancer", "--mode", "auto"])?;
+    cluster.ctl(&["rebalance", "settings", "--mode", "auto"])?;
     cluster.apply(&shop::manifest(
         "shop",
         3,

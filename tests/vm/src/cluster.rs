@@ -108,7 +108,7 @@ impl VmCluster {
             self.as_admin(&format!("node add root@{address}"))?;
         }
 
-        self.as_admin("balancer --mode off").map(drop)
+        self.as_admin("rebalance settings --mode off").map(drop)
     }
 
     /// Runs `clusterctl` with the admin's context, ssh key and packages.

@@ -189,7 +189,7 @@ function Configure({ settings }: { settings: Api<"BalancerSettings"> }) {
     <Confirm
       title="Change the balancer's mode"
       verb="Change"
-      command={["balancer", "--mode", mode]}
+      command={["rebalance", "settings", "--mode", mode]}
       run={() => write("balancer:configure", { mode })}
     >
       <label>

@@ -59,7 +59,7 @@ pub(crate) struct Args {
     /// The first machine, as ssh names it (default: this one)
     #[arg(value_name = "[USER@]HOST")]
     machine: Option<String>,
-    /// Only start an empty scheduler with this cluster key, for `clusterctl backup restore`
+    /// Only start an empty scheduler with this cluster key, for `clusterctl cluster restore`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["machine", "print_context"])]
     for_restore: Option<PathBuf>,
     /// Print a context for the user `admin`, for `clusterctl context import`
@@ -119,7 +119,7 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
             .start_scheduler(Some((FIRST_SCHEDULER.parse()?, ClusterKey::load(file)?)))
             .await?;
         return Ok(out.line(format_args!(
-            "the scheduler at {address} is ready for `clusterctl backup restore FILE`"
+            "the scheduler at {address} is ready for `clusterctl cluster restore FILE`"
         ))?);
     }
 

@@ -100,7 +100,7 @@ pub(super) async fn recover(
 }
 
 /// Shows the differences after a restore or a recovery, which has succeeded even if this fails.
-pub(crate) async fn show_next_step(client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(super) async fn show_next_step(client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     if let Err(error) = preview(client, Format::default(), out).await {
         out.warning(format_args!(
             "the cluster is on hold, but `clusterctl cluster resume` failed: {error:#}"
@@ -215,7 +215,7 @@ fn show(response: &ResumeClusterResponse, format: Format, out: &mut Printer) -> 
     }
 }
 
-pub(crate) fn list(items: &[impl ToString]) -> String {
+pub(super) fn list(items: &[impl ToString]) -> String {
     if items.is_empty() {
         "none".into()
     } else {

@@ -60,7 +60,7 @@ fn users_guide_works_and_revocation_ends_streams() -> Result<()> {
             alice apply -f - <<'END'
 {manifest}
 END
-            alice get tasks; alice describe task/ticker-0; alice top tasks; alice stats --no-stream; alice cluster status
+            alice get tasks; alice describe task/ticker-0; alice top tasks; alice top containers; alice cluster status
             alice migrate ticker-0 --wait; alice get events -A; alice get tasks -n default || echo denied=$?
             python -c "import dray; print('python sees', [one.metadata.name for one in dray.connect('prod').list('task')])"
             alice logs -f ticker-0 >logs & logs=$!

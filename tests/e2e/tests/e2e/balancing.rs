@@ -85,7 +85,7 @@ fn migration_for(cluster: &Cluster, reason: &str) -> Result<Migration> {
 fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
     with_limits("hot", ClusterSize { schedulers: 3, nodes: 2 }, ("200m", "512Mi"), |cluster| {
         cluster.import("busybox")?;
-        cluster.ctl(&["balancer", "--mode", "auto"])?;
+        cluster.ctl(&["rebalance", "settings", "--mode", "auto"])?;
         cluster.ctl(&["cordon", "node-2"])?;
         start(cluster, "limited", burner(&json!({ "limits": { "cpu": "60m" } })))?;
 
@@ -151,7 +151,7 @@ fn memory_pressure_migrates_task_before_oom_kill() -> Result<()> {
 
         // Unpack the image on the target in advance, so that the migration doesn't wait for it.
         start(cluster, "warm", json!({ "image": "python:3.11", "command": ["sleep", "9999"] }))?;
-        cluster.ctl(&["balancer", "--mode", "auto"])?;
+        cluster.ctl(&["rebalance", "settings", "--mode", "auto"])?;
         trigger_load(cluster, "grow-0")?;
         migration_for(cluster, "memory: node-1")?;
         wait_for_output(cluster, &["logs", "grow-0"], "grown")?;
@@ -232,7 +232,7 @@ fn campaign_rules_capacity_autoscaling_and_leader_change() -> Result<()> {
     with_limits("rules", ClusterSize { schedulers: 3, nodes: 2 }, ("500m", "512Mi"), |cluster| {
         let sleeper = |memory: &str| json!({ "image": "busybox:1", "command": ["sleep", "9999"], "resources": { "requests": { "memory": memory } } });
         cluster.import("busybox")?;
-        cluster.ctl(&["balancer", "--mode", "auto"])?;
+        cluster.ctl(&["rebalance", "settings", "--mode", "auto"])?;
         for name in ["a", "b"].iter() {
             start(cluster, name, sleeper("200Mi"))?;
         }
@@ -319,7 +319,7 @@ fn campaign_automatic_migrations() -> Result<()> {
             .map(|name| cluster.start_counter(name, "node-1"))
             .collect::<Result<_>>()?;
 
-        cluster.ctl(&["balancer", "--mode", "auto"])?;
+        cluster.ctl(&["rebalance", "settings", "--mode", "auto"])?;
         for node in cluster.node_names().iter().cycle().take(16) {
             cluster.ctl(&["taint", "node", node, "away"])?;
             let migrations = wait_for_idle_balancer(cluster)?;
@@ -329,7 +329,7 @@ fn campaign_automatic_migrations() -> Result<()> {
             }
         }
 
-        cluster.ctl(&["balancer", "--mode", "off"])?;
+        cluster.ctl(&["rebalance", "settings", "--mode", "off"])?;
         let migrations = wait_for_idle_balancer(cluster)?;
         let aborted: Vec<_> = cluster
             .migrations()?

@@ -94,7 +94,7 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
             "{listed}"
         );
 
-        let described = cluster.ctl(&["checkpoint", "describe", "early"])?;
+        let described = cluster.ctl(&["describe", "checkpoint", "early"])?;
         for part in
             ["counter-0 (revision 1, epoch 1)", "left running", &before.node, "checkpoint/early"]
         {

@@ -142,8 +142,8 @@ fn init_reaps_orphans_and_readiness_probe_never_restarts() -> Result<()> {
         let states = cluster.ctl(&["exec", "app-0", "sh", "-c", "cat /proc/[0-9]*/stat"])?;
         ensure!(states.starts_with("1 (.dray-init)") && !states.contains(") Z "), "{states}");
         ensure!(
-            !cluster.ctl(&["diff", "app-0"])?.contains("dray-init"),
-            "`commit` would save the init process"
+            !cluster.ctl(&["task", "changes", "app-0"])?.contains("dray-init"),
+            "`image commit` would save the init process"
         );
 
         let task = cluster.task("app-0")?;

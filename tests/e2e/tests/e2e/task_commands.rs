@@ -50,7 +50,9 @@ fn migrate_to_other_node(cluster: &Cluster, task: &str) -> Result<()> {
 
 fn restart_agent(cluster: &Cluster, task: &str) -> Result<()> {
     cluster.restart(&cluster.task(task)?.node)?;
-    wait::until_ok("the agent to respond", WAIT_TIMEOUT, || cluster.ctl(&["top", task]).map(drop))
+    wait::until_ok("the agent to respond", WAIT_TIMEOUT, || {
+        cluster.ctl(&["task", "processes", task]).map(drop)
+    })
 }
 
 /// A running `clusterctl attach` whose stdin is a pseudo-terminal.
@@ -124,7 +126,7 @@ fn attach_and_unread_input_survive_migration() -> Result<()> {
 
         // The files of an exited task can still be read.
         check_contains(&ctl(cluster, "cp box-0:/out -")?, "result\n")?;
-        check_contains(&ctl(cluster, "diff box-0")?, "A /out")?;
+        check_contains(&ctl(cluster, "task changes box-0")?, "A /out")?;
         check_rejected(cluster, "cp /etc/passwd box-0:/", "container that has exited")?;
 
         let pipe = AttachSession::start(cluster, "pipe-0")?;
@@ -168,13 +170,13 @@ fn check_commit(cluster: &Cluster) -> Result<()> {
         chown 7:8 /srv/www/a; ln /srv/www/a /srv/b; touch /data/x /dev/shm/x";
     sh(cluster, "box-0", script)?;
 
-    let changes = ctl(cluster, "diff box-0")?;
+    let changes = ctl(cluster, "task changes box-0")?;
     let expected =
         "C /etc\nD /etc/group\nC /srv\nA /srv/b\nC /srv/www\nA /srv/www/a\nD /srv/www/index.html\n";
     ensure!(changes == expected, "{changes}");
-    check_rejected(cluster, "commit box-0 NO:NAME:", "NO:NAME:")?;
+    check_rejected(cluster, "image commit box-0 NO:NAME:", "NO:NAME:")?;
     ensure!(cluster.task("box-0")?.ready, "a failed commit left the task paused");
-    ctl(cluster, "commit box-0 mine:1")?;
+    ctl(cluster, "image commit box-0 mine:1")?;
 
     let inspect = "echo key=$KEY; find /srv /keys /data /etc/group -type f 2>&- | sort; stat -c \
                    %u:%g:%h /srv/b";
@@ -187,12 +189,12 @@ fn check_commit(cluster: &Cluster) -> Result<()> {
         "mv /srv /old; rm /old/b; mkdir /new; mv /old /new/srv; mv /new/srv/www /new/srv/web";
     cluster.ctl(&["run", "--name", "mover", "mine:1", "sh", "-ec", script])?;
 
-    let changes = ctl(cluster, "diff mover-0")?;
+    let changes = ctl(cluster, "task changes mover-0")?;
     ensure!(
         changes == "A /new\nA /new/srv\nA /new/srv/web\nA /new/srv/web/a\nD /srv\n",
         "{changes}"
     );
-    ctl(cluster, "commit mover-0 mine:2")?;
+    ctl(cluster, "image commit mover-0 mine:2")?;
 
     let seen = ctl(cluster, "run --rm mine:2 grep -r new /new")?;
     ensure!(seen == "/new/srv/web/a:new\n", "{seen}");
@@ -260,7 +262,7 @@ fn paused_task_stays_frozen_until_unpaused_or_stopped() -> Result<()> {
 
         cluster.wait_running("web-0")?;
         ctl(cluster, "wait web-0 --for ready --timeout 1m")?;
-        let used = first_item(cluster, "stats web --no-stream")?;
+        let used = first_item(cluster, "top containers web")?;
         let is_counted =
             ["memoryBytes", "receivedBytes", "pids"].iter().all(|key| used[key].as_u64() > Some(0));
         ensure!(is_counted && used["memoryLimitBytes"] == 64 << 20, "{used}");
@@ -272,15 +274,15 @@ fn paused_task_stays_frozen_until_unpaused_or_stopped() -> Result<()> {
 
         let log = ctl(cluster, "logs web-0 -c side")?;
         restart_agent(cluster, "web-0")?;
-        let init = first_item(cluster, "top web-0")?;
+        let init = first_item(cluster, "task processes web-0")?;
         ensure!(init["pid"] == 1 && init["uid"] == 0, "{init}");
         ensure!(
-            first_item(cluster, "stats --no-stream")?["cpuPercent"] == 0.0,
+            first_item(cluster, "top containers")?["cpuPercent"] == 0.0,
             "the paused task uses CPU"
         );
         check_contains(&ctl(cluster, "cp web-0:/srv/www -")?, "Hello from Dray")?;
         ctl(cluster, "cp -c side /etc/passwd web-0:/mine")?;
-        check_contains(&ctl(cluster, "diff web-0 -c side")?, "A /mine")?;
+        check_contains(&ctl(cluster, "task changes web-0 -c side")?, "A /mine")?;
         check_rejected(cluster, "cp web-0:/mine -", "No such file")?;
         check_contains(&ctl(cluster, "get tasks")?, "Paused ")?;
         ensure!(

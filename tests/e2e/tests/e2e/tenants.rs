@@ -303,7 +303,7 @@ fn use_secrets_and_fail(cluster: &Cluster) -> Result<()> {
     cluster.import("busybox")?;
     cluster.apply(CANARY_MANIFESTS)?;
     let target = if cluster.wait_running("user-0")?.node == "node-1" { "node-2" } else { "node-1" };
-    cluster.wait_for_output(&["top", "user-0"], "CANARY")?;
+    cluster.wait_for_output(&["task", "processes", "user-0"], "CANARY")?;
     cluster.migrate_and_wait("user-0", target)?;
 
     for (command, input) in [

@@ -46,7 +46,7 @@ pub(crate) fn run(name: &str, log: &dyn Fn(&str)) -> Result<String> {
 /// Starts the services on node-1, and connects a client to each.
 fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
     cluster.import("redis")?;
-    cluster.ctl(&["balancer", "--mode", "auto"])?;
+    cluster.ctl(&["rebalance", "settings", "--mode", "auto"])?;
     let others = |verb| {
         ["node-2", "node-3"].iter().try_for_each(|node| cluster.ctl(&[verb, node]).map(drop))
     };

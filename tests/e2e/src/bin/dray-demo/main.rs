@@ -78,7 +78,7 @@ fn print_summary(balanced: &str, results: &[ScenarioResult], rebooted: &str) {
 
 /// Exits without the teardown, so that the cluster stays up.
 fn exit_and_keep(cluster: &Cluster) -> Result<()> {
-    cluster.ctl(&["balancer", "--mode", "auto"])?;
+    cluster.ctl(&["rebalance", "settings", "--mode", "auto"])?;
     let dir = cluster.dir().display();
     let binaries = built_binaries_dir()?;
     println!(

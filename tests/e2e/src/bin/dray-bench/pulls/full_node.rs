@@ -28,7 +28,7 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
 
     with_cluster("bench", SIZE, |cluster| {
         cluster.import("busybox")?;
-        cluster.ctl(&["balancer", "--mode", "off"])?;
+        cluster.ctl(&["rebalance", "settings", "--mode", "off"])?;
         cluster.ctl(&["cordon", "node-2"])?;
         cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], neighbors().as_bytes())?;
 

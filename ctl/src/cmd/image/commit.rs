@@ -1,4 +1,4 @@
-//! `clusterctl commit`: creates a container image from a container's filesystem changes.
+//! `image commit`: creates a container image from a container's filesystem changes.
 
 use std::process::ExitCode;
 
@@ -7,7 +7,7 @@ use dray_client::{Client, RetryPolicy};
 use dray_model::namespace::explicit;
 use dray_proto::v1::{CommitRequest, Image, Task, TaskPhase};
 
-use super::{EXIT_INTERRUPTED, image, pause};
+use crate::cmd::{EXIT_INTERRUPTED, pause};
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::stream::container::{ContainerArgs, ContainerRef, containers};
@@ -16,18 +16,18 @@ use crate::wait::unless_interrupted;
 const EXAMPLES: &str = "\
 Examples:
   # Save a container's changes as tools:2
-  clusterctl commit box-0 tools:2 -m 'with curl'
+  clusterctl image commit box-0 tools:2 -m 'with curl'
 
   # Commit without pausing the task
-  clusterctl commit web-0 web:debug --no-pause
+  clusterctl image commit web-0 web:debug --no-pause
 
-The new image is the container's image plus the changes listed by `clusterctl diff TASK`. It
+The new image is the container's image plus the changes listed by `clusterctl task changes`. It
 includes nothing from the manifest: no environment variables, command, volumes, secrets or configs.
 However, a secret that the application has copied to another file does end up in the image.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
+pub(super) struct Args {
     #[command(flatten)]
     container: ContainerArgs,
     /// Name of the new image
@@ -44,8 +44,8 @@ pub(crate) struct Args {
     output: Format,
 }
 
-/// Runs `clusterctl commit`.
-pub(crate) async fn run(
+/// Runs `clusterctl image commit`.
+pub(super) async fn run(
     args: &Args,
     client: &Client,
     out: &mut Printer,
@@ -72,7 +72,7 @@ pub(crate) async fn run(
     })?;
 
     let Some(image) = made? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
-    image::report(out, vec![image], "committed", args.output)?;
+    super::report(out, vec![image], "committed", args.output)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,5 +1,5 @@
-//! `stats`: shows the resource usage of containers. Nodes report cumulative counters, so rates are
-//! computed from two samples.
+//! `top containers`: shows the resource usage of containers. Nodes report cumulative counters, so
+//! rates are computed from two samples.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -11,11 +11,12 @@ use dray_proto::time::WireTime;
 use dray_proto::v1::{ContainerStats, StatsRequest};
 use serde::Serialize;
 
+use crate::cmd::ScopeFlag;
 use crate::output::text::bytes;
 use crate::output::{Printer, Scope};
 use crate::stream::container::{ReportFormat, containers};
 
-/// Interval at which `clusterctl stats` samples the containers' resource usage.
+/// Interval between two samples of the containers' resource usage.
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
 /// ANSI sequence that moves the cursor home and clears the screen.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
@@ -34,14 +35,14 @@ const COLUMNS: [&str; 9] = [
 
 const EXAMPLES: &str = "\
 Examples:
-  # Show all tasks, refreshing every second until Ctrl-C
-  clusterctl stats
+  # Show all containers of the namespace
+  clusterctl top containers
 
-  # Show a workload and a task once
-  clusterctl stats web redis-0 --no-stream
+  # Show a workload and a task, refreshing every second until Ctrl-C
+  clusterctl top containers web redis-0 -w
 
   # Print one line of JSON per second
-  clusterctl stats -o json
+  clusterctl top containers -w -o json
 
 Columns:
   CPU        100% is one full CPU
@@ -49,19 +50,19 @@ Columns:
   NET, DISK  Totals since the container was started or migrated
   PRESSURE   Share of time in which a process was stalled on CPU, memory and disk I/O
 
-A dash means that the metric is unavailable. For node usage, run `clusterctl top nodes`.";
+A dash means that the metric is unavailable.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
+pub(super) struct Args {
     /// Task or workload names (default: the running tasks of the namespace)
     #[arg(value_name = "TASK|WORKLOAD")]
     names: Vec<String>,
     #[command(flatten)]
-    scope: super::ScopeFlag,
-    /// Print one sample and exit
-    #[arg(long)]
-    no_stream: bool,
+    scope: ScopeFlag,
+    /// Refresh every second
+    #[arg(short, long)]
+    watch: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: ReportFormat,
@@ -88,8 +89,8 @@ struct ContainerStatsView<'a> {
     io_pressure_percent: Option<f64>,
 }
 
-/// Runs `clusterctl stats`.
-pub(crate) async fn run(
+/// Runs `clusterctl top containers`.
+pub(super) async fn run(
     args: &Args,
     client: &Client,
     namespace: &str,
@@ -109,7 +110,7 @@ pub(crate) async fn run(
             out.warning(format_args!("statistics are missing for some tasks: {warning}"))
         }
 
-        if args.no_stream {
+        if !args.watch {
             return Ok(if now.warnings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
 
@@ -126,7 +127,7 @@ fn show(
     if args.output == ReportFormat::Json {
         return out.json_line(&BTreeMap::from([("items", views)]));
     }
-    if !args.no_stream && out.is_live() && std::io::stdout().is_terminal() {
+    if args.watch && out.is_live() && std::io::stdout().is_terminal() {
         out.bytes(CLEAR_SCREEN)?;
     }
 

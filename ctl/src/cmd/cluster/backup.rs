@@ -1,10 +1,9 @@
-//! `backup`: backs up, verifies and restores the cluster's state. For volumes, see `volume backup`.
+//! `cluster backup`, `verify-backup` and `restore`: save and restore the cluster's state.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::Subcommand;
 use dray_client::{Client, RetryPolicy};
 use dray_pki::authority::ClusterKey;
 use dray_proto::time::WireTime as _;
@@ -14,82 +13,38 @@ use dray_proto::v1::{CreateBackupRequest, RestoreClusterRequest, RestoreClusterS
 use futures::stream::BoxStream;
 use tokio_stream::StreamExt as _;
 
-use super::cluster::recovery::{list, show_next_step};
+use super::recovery::{list, show_next_step};
 use crate::cluster_status;
-use crate::connection::Connection;
+use crate::cmd::EXIT_INTERRUPTED;
 use crate::output::describe::fields;
 use crate::output::text::{bytes, count, dry_suffix, rfc3339};
 use crate::output::{Format, Printer};
 use crate::stream::{download, upload};
 
-const EXAMPLES: &str = "\
+pub(super) const BACKUP_HELP: &str = "\
 Examples:
-  clusterctl backup create cluster.backup
-  clusterctl backup verify cluster.backup --cluster-key cluster.key
+  clusterctl cluster backup cluster.backup
 
+A backup has workloads, secrets, users and nodes, but no volumes: see `clusterctl volume backup`.
+It is encrypted with the cluster key. Every scheduler also writes one each hour.";
+
+pub(super) const VERIFY_HELP: &str = "\
+Examples:
+  clusterctl cluster verify-backup cluster.backup --cluster-key cluster.key";
+
+pub(super) const RESTORE_HELP: &str = "\
+Examples:
   # After all schedulers are lost: on the machine of one with an empty data directory
-  clusterctl backup restore cluster.backup
+  clusterctl cluster restore cluster.backup
 
-A backup has workloads, secrets, users and nodes, but no volumes: see `clusterctl volume backup`. It is
-encrypted with the cluster key. Every scheduler also writes one each hour. A restore stops no
-task: the cluster waits on hold for `clusterctl cluster resume`. See docs/recovery.md.";
+A restore stops no task: the cluster waits on hold for `clusterctl cluster resume`. See
+docs/recovery.md.";
 
-#[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// Save the cluster's state to a file. Works without a quorum
-    #[command(after_help = EXAMPLES)]
-    Create {
-        /// The file to write
-        file: PathBuf,
-    },
-    /// Check that a backup is intact and opens with a key. Needs no cluster
-    #[command(after_help = EXAMPLES)]
-    Verify {
-        /// The backup
-        file: PathBuf,
-        /// The file that `clusterctl cluster key` prints
-        #[arg(long, value_name = "FILE")]
-        cluster_key: PathBuf,
-        /// Output format
-        #[arg(short, long, default_value = "table")]
-        output: Format,
-    },
-    /// Restore a backup on a scheduler that has no data
-    #[command(after_help = EXAMPLES)]
-    Restore {
-        /// The backup
-        file: PathBuf,
-        /// Validate the request without making changes
-        #[arg(long)]
-        dry_run: bool,
-    },
-}
-
-/// Runs a `clusterctl backup` subcommand.
-pub(crate) async fn run(
-    args: &Args,
-    connection: &Connection,
+pub(super) async fn create(
+    path: &Path,
+    client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    match &args.command {
-        Command::Create { file } => create(file, &connection.client()?, out).await,
-        Command::Verify { file, cluster_key, output } => {
-            verify(file, cluster_key, *output, out).map(|()| ExitCode::SUCCESS)
-        }
-        Command::Restore { file, dry_run } => {
-            restore(file, *dry_run, &connection.client()?, out).await
-        }
-    }
-}
-
-async fn create(path: &Path, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let (best, status) = cluster_status::best_status(client).await?;
     let open = async |channel| {
         ClusterServiceClient::new(channel).create_backup(CreateBackupRequest {}).await
@@ -97,7 +52,7 @@ async fn create(path: &Path, client: &Client, out: &mut Printer) -> anyhow::Resu
     let chunks =
         best.as_ref().unwrap_or(client).call_with(RetryPolicy::FailFast, None, open).await?;
     let Some(size) = download::save(chunks, path, out).await? else {
-        return Ok(super::EXIT_INTERRUPTED.into());
+        return Ok(EXIT_INTERRUPTED.into());
     };
 
     if !crate::render::status::has_leader(&status) {
@@ -114,7 +69,12 @@ async fn create(path: &Path, client: &Client, out: &mut Printer) -> anyhow::Resu
     Ok(ExitCode::SUCCESS)
 }
 
-fn verify(path: &Path, key: &Path, format: Format, out: &mut Printer) -> anyhow::Result<()> {
+pub(super) fn verify(
+    path: &Path,
+    key: &Path,
+    format: Format,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let read = |path: &Path| {
         std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))
     };
@@ -145,7 +105,7 @@ fn verify(path: &Path, key: &Path, format: Format, out: &mut Printer) -> anyhow:
     Ok(out.line(fields(&rows).trim_end())?)
 }
 
-async fn restore(
+pub(super) async fn restore(
     path: &Path,
     validate_only: bool,
     client: &Client,

@@ -1,38 +1,37 @@
-//! `clusterctl balancer`: shows and changes the settings of the balancer, which live-migrates tasks
+//! `rebalance settings`: shows and changes the settings of the balancer, which live-migrates tasks
 //! off overloaded nodes.
 
 use std::process::ExitCode;
 
 use dray_api::json::Json;
-use dray_client::Client;
+use dray_client::{Client, request_id};
 use dray_proto::v1::balancer_service_client::BalancerServiceClient;
 use dray_proto::v1::{BalancerMode, ConfigureBalancerRequest, GetBalancerRequest};
 
-use super::request_id;
 use crate::output::{Printer, describe, enum_name};
 use crate::stream::container::ReportFormat;
 
 const EXAMPLES: &str = "\
 Examples:
   # Show the current settings
-  clusterctl balancer
+  clusterctl rebalance settings
 
   # Report recommended migrations as events without starting them
-  clusterctl balancer --mode suggest
+  clusterctl rebalance settings --mode suggest
 
   # Halve the benefit required for a migration
-  clusterctl balancer --eagerness 4
+  clusterctl rebalance settings --eagerness 4
 
   # Set or clear the quiet hours
-  clusterctl balancer --quiet-hours '09:00-17:00 Europe/Berlin'
-  clusterctl balancer --quiet-hours none
+  clusterctl rebalance settings --quiet-hours '09:00-17:00 Europe/Berlin'
+  clusterctl rebalance settings --quiet-hours none
 
 Run `clusterctl rebalance --dry-run` to preview the balancer's plan, and `clusterctl why` for its
 reasons. To exclude a workload, set `migration: {automatic: false}` in its manifest.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
+pub(super) struct Args {
     /// Automatic migration mode
     #[arg(long, value_enum)]
     mode: Option<Mode>,
@@ -61,8 +60,8 @@ enum Mode {
     Consolidate = BalancerMode::Consolidate as isize,
 }
 
-/// Runs `clusterctl balancer`.
-pub(crate) async fn run(
+/// Runs `clusterctl rebalance settings`.
+pub(super) async fn run(
     args: &Args,
     client: &Client,
     out: &mut Printer,
