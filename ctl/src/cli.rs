@@ -5,11 +5,14 @@ mod help;
 mod names;
 #[cfg(test)]
 mod reference;
+mod words;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{FromArgMatches, Parser, Subcommand};
 use dray_model::secret::SecretKind::{Config, Secret};
+use words::Invocation;
 
 use crate::cmd::context;
 use crate::cmd::{
@@ -74,9 +77,22 @@ pub(crate) struct Cli {
 impl Cli {
     /// Parses the process's arguments. Exits after printing help or a usage error.
     pub(crate) fn from_args() -> Cli {
-        let parsed =
-            help::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
-        parsed.unwrap_or_else(|error| help::with_hint(error).exit())
+        Cli::from_words(std::env::args_os().collect()).unwrap_or_else(|error| error.exit())
+    }
+
+    fn from_words(words: Vec<OsString>) -> Result<Cli, clap::Error> {
+        let root = help::command();
+        let path = Invocation::of(&root, &words).path;
+
+        let matches = root.try_get_matches_from(&words);
+        Cli::from_arg_matches(&matches.map_err(|error| help::with_hint(error, &path))?)
+    }
+
+    /// Parses arguments that are separated by spaces.
+    #[cfg(test)]
+    fn parse_line(line: &str) -> Result<Cli, clap::Error> {
+        let words = std::iter::once("clusterctl").chain(line.split_whitespace());
+        Cli::from_words(words.map(OsString::from).collect())
     }
 }
 
@@ -429,8 +445,7 @@ mod tests {
     #[test]
     fn valid_command_lines_parse() {
         for line in VALID_COMMAND_LINES {
-            let words = std::iter::once("clusterctl").chain(line.split_whitespace());
-            if let Err(error) = Cli::try_parse_from(words) {
+            if let Err(error) = Cli::parse_line(line) {
                 panic!("{line}: {error}");
             }
         }
@@ -499,8 +514,7 @@ mod tests {
             "checkpoint export",
             "checkpoint restore",
         ] {
-            let words = std::iter::once("clusterctl").chain(line.split_whitespace());
-            let error = Cli::try_parse_from(words).expect_err(line);
+            let error = Cli::parse_line(line).expect_err(line);
             assert_eq!(error.exit_code(), 2, "{line}");
         }
     }

@@ -18,14 +18,13 @@ use crate::local_cluster::sockets;
 
 /// Global flags that select the cluster and the client certificate.
 #[derive(Debug, Clone, Default, Args)]
-#[command(next_help_heading = "Connection")]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Connection {
     /// Name of the context to use, instead of the current one (see `clusterctl context`) [env:
     /// DRAY_CONTEXT]
-    #[arg(long, global = true, value_name = "CONTEXT")]
+    #[arg(long, global = true, value_name = "CONTEXT", hide_short_help = true)]
     pub(crate) context: Option<String>,
-    /// Namespace of the names and lists in this command (default: the context's, or `default`)
-    /// [env: DRAY_NAMESPACE]
+    /// Namespace (default: the context's) [env: DRAY_NAMESPACE]
     #[arg(short, long, global = true, value_name = "NAMESPACE", value_parser = parse_namespace)]
     pub(crate) namespace: Option<String>,
     /// The namespace of the environment or the context. Unlike `--namespace`, a manifest may
@@ -34,21 +33,22 @@ pub(crate) struct Connection {
     pub(crate) default_namespace: Option<String>,
     /// Scheduler address; can be repeated [env: DRAY_SERVER, comma-separated]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
+    #[arg(hide_short_help = true)]
     pub(crate) server: Vec<String>,
     /// Path to the Unix socket of a local scheduler [env: DRAY_SOCKET]
-    #[arg(long, global = true, value_name = "PATH")]
+    #[arg(long, global = true, value_name = "PATH", hide_short_help = true)]
     pub(crate) socket: Option<PathBuf>,
     /// Directory containing ca.pem, cert.pem and key.pem [env: DRAY_CERT_DIR]
-    #[arg(long, global = true, value_name = "DIR")]
+    #[arg(long, global = true, value_name = "DIR", hide_short_help = true)]
     pub(crate) cert_dir: Option<PathBuf>,
     /// Path to the cluster's CA certificate (overrides ca.pem)
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub(crate) ca: Option<PathBuf>,
     /// Path to the client certificate (overrides cert.pem)
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub(crate) cert: Option<PathBuf>,
     /// Path to the client key (overrides key.pem)
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub(crate) key: Option<PathBuf>,
     /// The token of the context or of `DRAY_TOKEN`. It has no flag, because `ps` would show that.
     #[arg(skip)]
@@ -56,7 +56,7 @@ pub(crate) struct Connection {
     /// The CA certificate that the context contains, as PEM.
     #[arg(skip)]
     pub(crate) saved_ca: Option<String>,
-    /// Time limit for the command, e.g. 10s or 2m (default: 30s per request, no limit when waiting)
+    /// Time limit, e.g. 2m (default: 30s per request, none for waits)
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Option<Duration>,
 }

@@ -1,10 +1,13 @@
-//! The top-level `--help`, with commands grouped by topic, and hints for users who type a kubectl
-//! or docker command that `clusterctl` lacks.
+//! Lays out `-h` and `--help`, and has hints for users who type a kubectl or docker command that
+//! `clusterctl` lacks.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory};
 
 use super::Cli;
+
+/// The last line of every `-h`, which replaces the examples.
+const SEE_LONG_HELP: &str = "Use --help for examples and the connection flags.";
 
 /// The headings of the top-level `--help`, each with the space-separated subcommands listed under
 /// it.
@@ -12,11 +15,11 @@ pub(super) const TOPICS: [(&str, &str); 9] = [
     ("Deploy", "apply diff run edit scale restart rollout delete ingress convert explain"),
     ("Inspect", "get describe logs top task why wait ui"),
     ("Containers", "exec attach cp port-forward proxy pause unpause"),
-    ("Live migration and load balancing", "migrate cancel drain rebalance checkpoint"),
-    ("Images, volumes and secrets", "image registry volume secret config"),
-    ("Nodes and clusters", "cordon uncordon label taint namespace local debug"),
-    ("Installation", "cluster node scheduler join-token join leave doctor"),
-    ("Access", "user token auth audit"),
+    ("Live migration", "migrate cancel drain rebalance checkpoint"),
+    ("Images and data", "image registry volume secret config"),
+    ("Nodes", "node cordon uncordon label taint join-token join leave doctor"),
+    ("Cluster", "cluster scheduler local debug"),
+    ("Access", "namespace user token auth audit"),
     ("Settings", "context completion version"),
 ];
 
@@ -29,20 +32,19 @@ const EQUIVALENTS: &[(&str, &str)] = &[
         "`clusterctl apply -f FILE`, `clusterctl namespace create NAME` or `clusterctl secret \
          create`",
     ),
-    (
-        "ls list",
-        "`clusterctl get KIND`, such as `get nodes`; `clusterctl cluster status` lists the \
-         schedulers",
-    ),
+    ("ls list", "`clusterctl get KIND`, such as `get nodes`"),
     ("system", "`clusterctl image prune` or `clusterctl cluster status`"),
     ("down", "`clusterctl delete -f FILE`"),
     ("patch set autoscale expose annotate update", "`clusterctl edit WORKLOAD`"),
     ("stop start kill", "`clusterctl scale WORKLOAD --replicas N`"),
-    ("inspect", "`clusterctl describe KIND NAME`"),
+    ("inspect describe", "`clusterctl describe KIND NAME`"),
+    ("stats", "`clusterctl top containers`"),
+    ("commit", "`clusterctl image commit TASK NAME`"),
+    ("backup", "`clusterctl volume backup` or `clusterctl cluster backup`"),
     ("events", "`clusterctl get events`"),
     ("images pull push build tag rmi load save", "`clusterctl image --help`"),
     ("login logout", "`clusterctl registry login HOST`"),
-    ("cluster-info info", "`clusterctl cluster status`"),
+    ("cluster-info info status", "`clusterctl cluster status`"),
     ("api-resources", "`clusterctl get --help`"),
     ("use-context set-context", "`clusterctl context use NAME`"),
     ("get-contexts current-context current view", "`clusterctl context list`"),
@@ -50,28 +52,63 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("move", "`clusterctl migrate TASK`"),
 ];
 
-/// Returns the clap definition of `clusterctl` with a custom `--help` template. The template lists
-/// the subcommands by topic, because clap can't group them.
+/// What to do instead of a word that one command doesn't accept: the command, the word (`*` for
+/// any that isn't a flag), and the hint.
+const COMMAND_HINTS: &[(&str, &str, &str)] = &[
+    ("rollout", "restart", "use `clusterctl restart WORKLOAD`"),
+    ("top", "*", "for a task's processes, use `clusterctl task processes TASK`"),
+    ("diff", "*", "for a task's changed files, use `clusterctl task changes TASK`"),
+    (
+        "debug",
+        "*",
+        "to look into a task, use `clusterctl exec -it TASK sh`; if its image has no shell, use \
+         `clusterctl task processes` and `clusterctl cp`",
+    ),
+];
+
+/// Returns the clap definition of `clusterctl`, with a `-h` that fits on a screen.
 pub(super) fn command() -> Command {
+    with_short_help(with_topics())
+}
+
+/// Returns the clap definition of `clusterctl` with a help template that lists the subcommands by
+/// topic, because clap can't group them. Only `--help` describes each one.
+pub(super) fn with_topics() -> Command {
     let command = Cli::command();
     let heading = *command.get_styles().get_header();
     let literal = *command.get_styles().get_literal();
-    let line = |name| {
-        let about =
-            command.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
-        format!("  {literal}{name:<13}{literal:#} {about}\n")
-    };
 
-    let topic = |(title, names): (&str, &'static str)| {
-        format!(
-            "{heading}{title}:{heading:#}\n{}\n",
-            names.split(' ').map(line).collect::<String>()
-        )
-    };
-    let topics = TOPICS.map(topic).concat();
-    command.help_template(format!(
-        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{topics}{heading}Options:{heading:#}\n{{options}}{{after-help}}"
-    ))
+    let mut short = vec![format!("{heading}Commands:{heading:#}")];
+    let mut long = Vec::new();
+    for (title, names) in TOPICS {
+        short.push(format!("  {title:<16} {literal}{names}{literal:#}"));
+
+        let mut section = format!("{heading}{title}:{heading:#}");
+        for subcommand in names.split(' ').filter_map(|name| command.find_subcommand(name)) {
+            let name = subcommand.get_name();
+            let about = subcommand.get_about().cloned().unwrap_or_default();
+            section += &format!("\n  {literal}{name:<13}{literal:#} {about}");
+        }
+        long.push(section);
+    }
+
+    let template = format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{{before-help}}\
+         {heading}Options:{heading:#}\n{{options}}{{after-help}}"
+    );
+    command
+        .help_template(template)
+        .before_help(short.join("\n"))
+        .before_long_help(long.join("\n\n"))
+}
+
+/// Moves the examples of a command and its subcommands from `-h` to `--help`.
+fn with_short_help(command: Command) -> Command {
+    let command = command.mut_subcommands(with_short_help);
+    match command.get_after_help().cloned() {
+        Some(examples) => command.after_long_help(examples).after_help(SEE_LONG_HELP),
+        None => command,
+    }
 }
 
 /// Flags of kubectl and docker (separated by spaces), and what to do instead.
@@ -91,20 +128,19 @@ const FLAG_HINTS: &[(&str, &str)] = &[
 ];
 
 /// Replaces clap's guess by the equivalent, if the error is about a command or flag of kubectl or
-/// docker.
-pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
-    let lookup = |table: &[(&str, &'static str)], context| {
-        let typed = error.get(context)?.to_string();
-        table
-            .iter()
-            .find(|(names, _)| names.split(' ').any(|name| name == typed))
-            .map(|(_, hint)| *hint)
-    };
-
+/// docker. `path` is the subcommand that has failed to parse, such as `rollout undo`.
+pub(super) fn with_hint(mut error: clap::Error, path: &str) -> clap::Error {
+    let typed = |context| error.get(context).map(ToString::to_string).unwrap_or_default();
     let hint = match error.kind() {
-        ErrorKind::InvalidSubcommand => lookup(EQUIVALENTS, ContextKind::InvalidSubcommand)
-            .map(|commands| format!("use {commands}")),
-        ErrorKind::UnknownArgument => lookup(FLAG_HINTS, ContextKind::InvalidArg).map(String::from),
+        ErrorKind::InvalidSubcommand => {
+            let word = typed(ContextKind::InvalidSubcommand);
+            let equivalent = lookup(EQUIVALENTS, &word).map(|commands| format!("use {commands}"));
+            command_hint(path, &word).or(equivalent)
+        }
+        ErrorKind::UnknownArgument => {
+            let word = typed(ContextKind::InvalidArg);
+            command_hint(path, &word).or(lookup(FLAG_HINTS, &word))
+        }
         _ => None,
     };
 
@@ -117,9 +153,44 @@ pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
     error
 }
 
+fn command_hint(path: &str, typed: &str) -> Option<String> {
+    let is_typed = |word: &str| word == typed || (word == "*" && !typed.starts_with('-'));
+    let (.., hint) =
+        COMMAND_HINTS.iter().find(|(command, word, _)| *command == path && is_typed(word))?;
+    Some((*hint).to_owned())
+}
+
+fn lookup(table: &[(&str, &str)], typed: &str) -> Option<String> {
+    let (_, hint) = table.iter().find(|(names, _)| names.split(' ').any(|name| name == typed))?;
+    Some((*hint).to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn short_help_fits_on_a_screen() {
+        let mut root = command().term_width(100);
+        root.build();
+
+        let mut commands = vec![root];
+        while let Some(mut command) = commands.pop() {
+            let help = command.render_help().to_string();
+            assert!(help.lines().count() <= 50 && !help.contains("--socket <"), "{help}");
+
+            let subcommands = command.get_subcommands().filter(|one| one.get_name() != "help");
+            commands.extend(subcommands.cloned());
+        }
+    }
+
+    #[test]
+    fn long_help_has_examples_and_connection_flags() {
+        for line in ["--help", "cordon --help", "rollout undo --help"] {
+            let help = Cli::parse_line(line).unwrap_err().to_string();
+            assert!(help.contains("Examples:") && help.contains("--socket"), "{help}");
+        }
+    }
 
     #[test]
     fn every_command_has_one_topic() {
@@ -138,11 +209,16 @@ mod tests {
             ("get pods --show-labels", "-o wide"),
             ("create namespace shop", "namespace create NAME"),
             ("config use-context prod", "context use"),
+            ("status", "cluster status"),
+            ("stats", "top containers"),
+            ("commit box-0 tools:2", "image commit"),
+            ("-n shop top web-0", "task processes"),
+            ("diff web-0", "task changes"),
+            ("debug web-0", "exec -it"),
+            ("rollout restart web", "clusterctl restart"),
         ] {
-            let error = command()
-                .try_get_matches_from(["dray"].into_iter().chain(line.split(' ')))
-                .unwrap_err();
-            assert!(with_hint(error).to_string().contains(expected), "{line}");
+            let error = Cli::parse_line(line).unwrap_err().to_string();
+            assert!(error.contains(expected), "{line}: {error}");
         }
     }
 }

@@ -5,10 +5,11 @@ use clap::Command;
 use super::help;
 
 fn page() -> String {
-    let mut root = help::command().term_width(100);
+    let mut root = help::with_topics().term_width(100);
     root.build();
     let mut page = "# Command line\n\n<!-- Generated from --help: UPDATE_DOCS=1 cargo test -p clusterctl reference -->\n\n".to_owned();
-    page += &format!("`clusterctl` is also installed as `dray`.\n\n{}", code_block(root.clone()));
+    let overview = root.render_long_help().to_string();
+    page += &format!("`clusterctl` is also installed as `dray`.\n\n{}", code_block(&overview));
 
     for (topic, names) in help::TOPICS {
         page += &format!("\n## {topic}\n");
@@ -24,16 +25,16 @@ fn section(command: &Command) -> String {
         command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help");
     format!(
         "\n### {name}\n\n{}{}",
-        code_block(command.clone()),
+        code_block(&command.clone().render_help().to_string()),
         subcommands.map(section).collect::<String>()
     )
 }
 
-/// Renders a command's `--help` as a Markdown code block. Omits the connection flags, which are
-/// shown once at the top of `docs/cli.md`.
-fn code_block(mut command: Command) -> String {
-    let help = command.render_help().to_string();
-    let paragraphs = help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Connection:"));
+/// Renders help as a Markdown code block. Omits a subcommand's global flags, which are shown once
+/// at the top of `docs/cli.md`.
+fn code_block(help: &str) -> String {
+    let paragraphs =
+        help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Global options:"));
     let lines: Vec<_> =
         paragraphs.flat_map(|paragraph| paragraph.lines().map(str::trim_end).chain([""])).collect();
     format!("```text\n{}\n```\n", lines.join("\n").trim_end())
