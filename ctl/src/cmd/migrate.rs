@@ -95,7 +95,7 @@ pub(crate) struct Args {
 /// The flags that override a workload's `migration` settings.
 #[derive(Debug, clap::Args)]
 struct MigrationParamsArgs {
-    /// Memory transfer mode
+    /// Memory transfer mode; postcopy is experimental
     #[arg(long, value_enum)]
     mode: Option<Mode>,
     /// Target downtime, such as 50ms or 1s. The task is frozen once the estimated freeze time is
@@ -108,7 +108,7 @@ struct MigrationParamsArgs {
     /// Maximum time to spend copying before the freeze, such as 30s or 10m
     #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
     copy_timeout: Option<Duration>,
-    /// Action to take when --copy-timeout expires
+    /// Action to take when --copy-timeout expires; postcopy is experimental
     #[arg(long, value_enum)]
     on_timeout: Option<OnTimeout>,
     /// Bandwidth limit in bytes per second while the task is running, such as 50Mi
@@ -164,8 +164,9 @@ enum Mode {
     Precopy = wire::MigrationMode::Precopy as isize,
     /// Freeze the task while all memory is copied
     Stopcopy = wire::MigrationMode::Stopcopy as isize,
-    /// Copy memory once, resume the task on the target, then fetch the remaining pages. If the
-    /// source fails before they are all fetched, the task loses its memory and is restarted
+    /// Experimental. Copy memory once, resume the task on the target, then fetch the remaining
+    /// pages. If the source fails before they are all fetched, the task loses its memory and is
+    /// restarted
     Postcopy = wire::MigrationMode::Postcopy as isize,
 }
 
@@ -176,8 +177,8 @@ enum OnTimeout {
     /// Freeze the task for as long as it takes to copy the remaining data, even beyond the downtime
     /// budget
     Force = wire::OnTimeout::Force as isize,
-    /// Switch to post-copy: resume the task on the target and fetch the remaining pages (see
-    /// --mode)
+    /// Experimental. Switch to post-copy: resume the task on the target and fetch the remaining
+    /// pages (see --mode)
     Postcopy = wire::OnTimeout::Postcopy as isize,
 }
 
