@@ -55,33 +55,10 @@ pub(crate) mod volume;
 pub(crate) mod wait;
 pub(crate) mod why;
 
-use dray_host::clock::unix_ms;
-
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
-use crate::output::{Format, PrintOptions, Scope};
-
-/// The exit code after Ctrl-C: 128 + SIGINT, by shell convention.
-const EXIT_INTERRUPTED: u8 = 130;
-
-/// The flag of every command that lists or selects the objects of a namespace.
-#[derive(Debug, Clone, Copy, Default, clap::Args)]
-struct ScopeFlag {
-    /// Include all namespaces, not only the current one
-    #[arg(short = 'A', long)]
-    all_namespaces: bool,
-}
-
-impl ScopeFlag {
-    fn or(self, namespace: &str) -> Scope<'_> {
-        if self.all_namespaces { Scope::All } else { Scope::One(namespace) }
-    }
-}
-
-/// Returns the output style for `format`, with ages relative to the current time.
-fn style(format: Format) -> PrintOptions<'static> {
-    PrintOptions { format, headers: true, now_ms: unix_ms(), scope: Scope::FULL_NAMES }
-}
+use crate::output::{ScopeFlag, style};
+use crate::wait::EXIT_INTERRUPTED;
 
 /// Parses workload names from command-line arguments. `verb` is the past participle, such as
 /// "scaled", for the error message if an argument names another kind of object.

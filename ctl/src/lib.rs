@@ -1,9 +1,9 @@
 //! `clusterctl`: the command line of a Dray cluster.
 //!
-//! `cli` has the command line, and `cmd` one module per command. Below them, `cluster_status`,
-//! `deletion`, `env_var`, `wait`, `stream` and `render` are shared by commands; `object` has the
-//! kinds of objects, `manifest` reads files, `connection` finds the schedulers, `machine` sets up
-//! machines, and only `output` prints.
+//! `cli` has the command line, and `cmd` one module per command. Commands don't import each other:
+//! what they share, such as `listing`, `drain`, `wait` and `stream`, is beside `cmd`. Below that,
+//! `object` has the kinds of objects and the grammar of their names, `manifest` reads files,
+//! `connection` finds the schedulers, `machine` sets up machines, and only `output` prints.
 
 mod cli;
 mod cluster_status;
@@ -12,16 +12,25 @@ mod connection;
 mod connections;
 mod context;
 mod deletion;
+mod drain;
 mod env_var;
 mod error;
+mod image;
+mod joining;
+mod listing;
 mod local_cluster;
 mod machine;
 mod manifest;
+mod membership;
 mod object;
 mod output;
 mod render;
+mod restart;
 mod stream;
 mod terminal;
+mod token;
+mod usage;
+mod volume;
 mod wait;
 
 use std::process::ExitCode;

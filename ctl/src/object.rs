@@ -312,6 +312,17 @@ pub(crate) async fn last_known(
     select(client, kind, &Selection { allow_stale: true, ..Selection::labels(selector) }).await
 }
 
+/// Selects the most recent objects of `kind` that belong to the object `whole`, such as a
+/// workload's events, preserving their order.
+pub(crate) fn latest_related(whole: &Object, kind: ObjectKind, all: &[Object]) -> Vec<Object> {
+    let whole_kind = whole.kind();
+    let name = whole.name();
+    let parts = all.iter().rev().filter(|part| part.is_part_of(whole_kind, &name));
+    let mut latest: Vec<Object> = parts.take(kind.info().max_listed).cloned().collect();
+    latest.reverse();
+    latest
+}
+
 impl Object {
     /// The object's name, unique within its kind.
     pub(crate) fn name(&self) -> String {

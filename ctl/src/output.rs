@@ -7,6 +7,7 @@ pub(crate) mod describe;
 pub(crate) mod enum_name;
 pub(crate) mod escape;
 mod format;
+pub(crate) mod image_progress;
 mod jsonpath;
 pub(crate) mod migration;
 pub(crate) mod progress;
@@ -21,9 +22,10 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use dray_api::json::Json;
+use dray_host::clock::unix_ms;
 use dray_proto::v1::Stream;
 pub(crate) use format::{Encoding, Format};
-pub(crate) use scope::Scope;
+pub(crate) use scope::{Scope, ScopeFlag};
 use serde::Serialize;
 
 use crate::error::UsageError;
@@ -207,6 +209,11 @@ pub(crate) struct PrintOptions<'a> {
     /// The current time in Unix milliseconds, used to compute the AGE column.
     pub(crate) now_ms: u64,
     pub(crate) scope: Scope<'a>,
+}
+
+/// Returns the output style for `format`, with ages relative to the current time.
+pub(crate) fn style(format: Format) -> PrintOptions<'static> {
+    PrintOptions { format, headers: true, now_ms: unix_ms(), scope: Scope::FULL_NAMES }
 }
 
 /// Serializes a value as YAML with a trailing newline.

@@ -1,6 +1,7 @@
 //! Renders cluster objects as tables, descriptions, diffs and JSON.
 
 pub(crate) mod diff;
+pub(crate) mod secret;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;

@@ -2,5 +2,7 @@
 
 pub(crate) mod container;
 pub(crate) mod download;
+pub(crate) mod exec;
 pub(crate) mod forward;
+pub(crate) mod logs;
 pub(crate) mod upload;

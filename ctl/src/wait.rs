@@ -1,18 +1,25 @@
 //! Waits for the results of commands, and shows meanwhile what is missing.
 
 mod ingress;
+pub(crate) mod migration;
 mod restore;
+mod task;
 mod workload;
 
 use std::collections::BTreeMap;
+use std::process::ExitCode;
 
 use anyhow::Context;
 use dray_client::{CallError, Client, Kind, Selection, Watch, WatchEvent};
 pub(crate) use ingress::wait_for_hosts;
 pub(crate) use restore::wait_until_restored;
+pub(crate) use task::{set_paused, wait_for_tasks};
 pub(crate) use workload::{WaitGoal, wait_until_ready, wait_until_started};
 
 use crate::output::Printer;
+
+/// The exit code after Ctrl-C: 128 + SIGINT, by shell convention.
+pub(crate) const EXIT_INTERRUPTED: u8 = 130;
 
 /// The flags of every command that waits for its result.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -111,4 +118,16 @@ pub(crate) async fn unless_interrupted<T>(
         interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| None).context("failed to listen for Ctrl-C"),
         ended = wait => ended.map(Some),
     }
+}
+
+/// Runs steps that are safe to repeat, and cleans up after Ctrl-C.
+pub(crate) async fn resumable(
+    steps: impl AsyncFnOnce(&mut Printer) -> anyhow::Result<()>,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    if unless_interrupted(steps(out)).await?.is_some() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    out.note("interrupted; repeat the command to continue");
+    Ok(EXIT_INTERRUPTED.into())
 }

@@ -17,7 +17,6 @@ use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Change, ObjectResult, 
 use project::BuildPolicy;
 use request::apply_manifests;
 
-use super::secret::Stored;
 use super::style;
 use crate::connection::Connection;
 use crate::manifest::{self, ComposeArgs, Manifest, ManifestProblems, Manifests};
@@ -25,6 +24,7 @@ use crate::object::{self, Object};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, enum_name};
 use crate::render::diff;
+use crate::render::secret::Stored;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 
 const EXAMPLES: &str = "\

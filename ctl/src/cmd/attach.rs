@@ -18,9 +18,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tonic::Code;
 
-use super::exec::{terminal_size, termination_signal};
 use crate::output::Printer;
 use crate::stream::container::{ContainerArgs, ContainerRef, containers, next, open_streams};
+use crate::stream::exec::{terminal_size, termination_signal};
 use crate::terminal::RawMode;
 
 /// How long `attach` tries to reattach after a migration or a lost connection.

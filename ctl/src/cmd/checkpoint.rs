@@ -13,9 +13,10 @@ use dray_model::namespace;
 use dray_proto::v1::RestoreCheckpointRequest;
 use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 
-use super::{get, style};
+use super::style;
 use crate::deletion::{self, DeleteOptions};
 use crate::error::UsageError;
+use crate::listing;
 use crate::object::{Object, ObjectKind, ObjectSelection, bare_name, bare_names};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer};
@@ -83,7 +84,7 @@ enum Command {
     Create(create::Args),
     /// List checkpoints
     #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
-    List(get::ListOptions),
+    List(listing::ListOptions),
     /// Restore a task from a checkpoint, or start a new workload from one
     #[command(after_help = RESTORE_EXAMPLES)]
     Restore {
@@ -148,8 +149,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create(args) => return create::run(args, client, out).await,
-        Command::List(listing) => {
-            return get::list(ObjectKind::Checkpoint, listing, client, namespace, out).await;
+        Command::List(options) => {
+            return listing::list(ObjectKind::Checkpoint, options, client, namespace, out).await;
         }
         Command::Restore { name, as_workload, allow_file_renumbering, wait, dry_run } => {
             let name = bare_name(ObjectKind::Checkpoint, name)?;

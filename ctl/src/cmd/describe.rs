@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use dray_client::Client;
 use dray_host::clock::unix_ms;
 
-use super::top::usage::{fetch_task_usage, task_table};
-use crate::object::{self, Object, ObjectKind, ObjectSelection};
+use crate::object::{self, Object, ObjectKind, ObjectSelection, latest_related};
 use crate::output::{Printer, Scope, describe};
+use crate::usage::{fetch_task_usage, task_table};
 use crate::{connections, render};
 
 const EXAMPLES: &str = "\
@@ -110,15 +110,4 @@ async fn related_objects(
         parts.push((kind, latest_related(whole, kind, &all)));
     }
     Ok(parts)
-}
-
-/// Selects the most recent objects of `kind` that belong to the object `whole`, such as a
-/// workload's events, preserving their order.
-pub(super) fn latest_related(whole: &Object, kind: ObjectKind, all: &[Object]) -> Vec<Object> {
-    let whole_kind = whole.kind();
-    let name = whole.name();
-    let parts = all.iter().rev().filter(|part| part.is_part_of(whole_kind, &name));
-    let mut latest: Vec<Object> = parts.take(kind.info().max_listed).cloned().collect();
-    latest.reverse();
-    latest
 }

@@ -1,33 +1,29 @@
 //! `clusterctl image`: dispatches the subcommands that manage container images, and implements
 //! `import`, `list`, `tag` and `delete`.
 
-pub(crate) mod build;
 mod commit;
+mod dockerfile;
 mod export;
 mod inspect;
-mod names;
-pub(super) mod progress;
 mod prune;
 mod remote;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
 use dray_api::Object as _;
 use dray_client::Client;
 use dray_proto::v1::image_service_client::ImageServiceClient;
-use dray_proto::v1::import_image_request::Message;
-use dray_proto::v1::{Image, ImportImageRequest, ImportImageStart, TagImageRequest};
-use futures::StreamExt;
-use futures::stream::BoxStream;
+use dray_proto::v1::{Image, TagImageRequest};
 
-use super::{get, style};
+use super::style;
 use crate::deletion::{self, DeleteOptions};
+use crate::image::import;
+use crate::listing;
 use crate::object::{Object, ObjectKind, ObjectSelection};
 use crate::output::text::bytes;
 use crate::output::{Format, Printer, Scope};
-use crate::stream::upload;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -82,7 +78,7 @@ If you import a new image under the same name, the old one is garbage-collected 
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Build an image from a Dockerfile and import it into the cluster
-    Build(build::Args),
+    Build(dockerfile::Args),
     /// Create an image from a container's changes
     Commit(commit::Args),
     /// Pull images from a registry
@@ -152,7 +148,7 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
-        Command::Build(args) => build::run(args, client, out).await?,
+        Command::Build(args) => dockerfile::run(args, client, out).await?,
         Command::Commit(args) => return commit::run(args, client, out).await,
         Command::Pull(args) => remote::pull(args, client, out).await?,
         Command::Push(args) => remote::push(args, client, out).await?,
@@ -180,7 +176,7 @@ pub(crate) async fn run(
             report(out, images, "imported", *output)?;
         }
         Command::List { output } => {
-            get::print_all(client, ObjectKind::Image, Scope::All, *output, out).await?
+            listing::print_all(client, ObjectKind::Image, Scope::All, *output, out).await?
         }
         Command::Delete { references, dry_run } => {
             let images = ObjectSelection { kind: ObjectKind::Image, names: references.clone() };
@@ -190,30 +186,6 @@ pub(crate) async fn run(
     }
 
     Ok(ExitCode::SUCCESS)
-}
-
-/// Uploads a container image archive to the cluster. If the scheduler fails during the upload, the
-/// upload restarts on another scheduler.
-async fn import(
-    client: &Client,
-    path: &Path,
-    name: &str,
-    out: &Printer,
-) -> anyhow::Result<Vec<Image>> {
-    anyhow::ensure!(!path.is_dir(), "{} is a directory; archive it with tar first", path.display());
-    let size_bytes = upload::checked_size(path)?;
-
-    // Ignore parse errors: the node reports what is wrong with the archive.
-    let names =
-        if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
-    let start = ImportImageStart { name: name.to_owned(), names };
-    let import = async |channel, chunks: BoxStream<'static, _>| {
-        let messages =
-            tokio_stream::once(Message::Start(start.clone())).chain(chunks.map(Message::Chunk));
-        let requests = messages.map(|message| ImportImageRequest { message: Some(message) });
-        ImageServiceClient::new(channel).import_image(requests).await
-    };
-    Ok(upload::send(client, (path, size_bytes), import, out).await?.items)
 }
 
 /// Prints the container images that a command produced. Human-readable output includes the verb

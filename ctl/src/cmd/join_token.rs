@@ -3,16 +3,12 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use dray_api::json::Json;
-use dray_client::{Client, request_id};
-use dray_proto::time::{self, WireTime as _};
-use dray_proto::v1::trust_service_client::TrustServiceClient;
-use dray_proto::v1::{
-    CreateJoinTokenRequest, DeleteJoinTokenRequest, GetJoinTokensRequest, GetJoinTokensResponse,
-    JoinToken, JoinTokenKind,
-};
+use dray_client::Client;
+use dray_proto::time::WireTime as _;
+use dray_proto::v1::{JoinToken, JoinTokenKind};
 
+use crate::joining::{LabelFlags, create_token, delete_token, list_tokens};
 use crate::output::text::rfc3339;
 use crate::output::{Format, Printer};
 
@@ -72,26 +68,6 @@ enum Command {
     },
 }
 
-#[derive(Debug, clap::Args)]
-pub(super) struct LabelFlags {
-    /// A label for the new node; can be repeated
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
-    pub(super) labels: Vec<(String, String)>,
-}
-
-impl LabelFlags {
-    /// Returns the request for a token with these labels.
-    pub(super) fn request(
-        &self,
-        kind: JoinTokenKind,
-        node: Option<&str>,
-    ) -> CreateJoinTokenRequest {
-        let labels = self.labels.iter().cloned().collect();
-        let node = node.unwrap_or_default().into();
-        CreateJoinTokenRequest { kind: kind.into(), labels, node, ..Default::default() }
-    }
-}
-
 pub(crate) async fn run(
     args: &Args,
     client: &Client,
@@ -104,7 +80,8 @@ pub(crate) async fn run(
                 (_, true) => JoinTokenKind::Reusable,
                 _ => JoinTokenKind::Node,
             };
-            let (token, text) = create(client, labels.request(kind, name.as_deref()), *ttl).await?;
+            let (token, text) =
+                create_token(client, labels.request(kind, name.as_deref()), *ttl).await?;
 
             out.note(format_args!(
                 "join token {} expires at {}",
@@ -116,7 +93,7 @@ pub(crate) async fn run(
         }
         Command::List { output } => list(*output, client, out).await?,
         Command::Delete { id } => {
-            delete(client, id).await?;
+            delete_token(client, id).await?;
             out.line(format_args!("join token {id} revoked"))?;
         }
     }
@@ -124,61 +101,8 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns a new token and its text.
-async fn create(
-    client: &Client,
-    request: CreateJoinTokenRequest,
-    ttl: Duration,
-) -> anyhow::Result<(JoinToken, String)> {
-    let request = CreateJoinTokenRequest { lifetime: time::duration(ttl), ..request };
-    let create =
-        async |channel| TrustServiceClient::new(channel).create_join_token(request.clone()).await;
-    let created = client.call(create).await?;
-    Ok((created.token.unwrap_or_default(), created.text))
-}
-
-/// Calls `join` with the text of a token that exists only until then. Returns the node that has
-/// used the token.
-pub(super) async fn with_token(
-    client: &Client,
-    request: CreateJoinTokenRequest,
-    join: impl AsyncFnOnce(String) -> anyhow::Result<()>,
-) -> anyhow::Result<String> {
-    let (token, text) = create(client, request, Duration::from_secs(600)).await?;
-    let joined = join(text).await;
-    let all = get_all(client).await;
-
-    // On failure, the token expires.
-    let _ = delete(client, &token.id).await;
-    let used = joined
-        .and(all)?
-        .tokens
-        .into_iter()
-        .find(|one| one.id == token.id && !one.used_by.is_empty());
-    Ok(used.context("the machine hasn't used its join token; repeat the command")?.used_by)
-}
-
-async fn get_all(client: &Client) -> anyhow::Result<GetJoinTokensResponse> {
-    Ok(client
-        .call(async |channel| {
-            TrustServiceClient::new(channel).get_join_tokens(GetJoinTokensRequest {}).await
-        })
-        .await?)
-}
-
-async fn delete(client: &Client, id: &str) -> anyhow::Result<()> {
-    let request =
-        DeleteJoinTokenRequest { id: id.into(), request_id: request_id(), validate_only: false };
-    client
-        .call(async |channel| {
-            TrustServiceClient::new(channel).delete_join_token(request.clone()).await
-        })
-        .await?;
-    Ok(())
-}
-
 async fn list(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let all = get_all(client).await?;
+    let all = list_tokens(client).await?;
     let row = |token: &JoinToken| {
         let labels: Vec<String> =
             token.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -201,8 +125,4 @@ async fn list(format: Format, client: &Client, out: &mut Printer) -> anyhow::Res
     }
 
     Ok(())
-}
-
-fn parse_label(text: &str) -> anyhow::Result<(String, String)> {
-    text.split_once('=').map(|(key, value)| (key.into(), value.into())).context("must be KEY=VALUE")
 }

@@ -1,8 +1,6 @@
 //! `migrate` and `cancel`: start and cancel live migrations of running tasks.
 
-mod aborted;
 mod dry_run;
-pub(super) mod follow;
 mod start;
 
 use std::process::ExitCode;
@@ -23,8 +21,9 @@ use tonic::Status;
 use super::{EXIT_INTERRUPTED, style};
 use crate::error::bail_usage;
 use crate::object::{Object, ObjectKind, bare_name, bare_names};
+use crate::output::migration::format_route;
 use crate::output::{Format, Printer};
-use crate::wait::WaitFlags;
+use crate::wait::{self, WaitFlags};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -297,14 +296,14 @@ async fn follow(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let Some(ended) = follow::wait_until_finished(started, client, out).await? else {
+    let Some(ended) = wait::migration::wait_until_finished(started, client, out).await? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
 
-    let code = follow::exit_code(&ended);
+    let code = wait::migration::exit_code(&ended);
     match args.output {
         Format::Table | Format::Wide => {
-            follow::print_summaries(client, &ended, args.output, out).await?
+            wait::migration::print_summaries(client, &ended, args.output, out).await?
         }
         Format::Data(_) | Format::Name => drop(show(args, ended, out)?),
     }
@@ -342,13 +341,6 @@ async fn tasks(
         .filter(|task| task.node != target)
         .map(|task| task.name().into())
         .collect())
-}
-
-/// Formats a migration's task and nodes: `redis-0 from node-1 to node-2`.
-fn format_route(migration: &Migration) -> String {
-    let group =
-        if migration.group.is_empty() { String::new() } else { format!(" in {}", migration.group) };
-    format!("{} from {} to {}{group}", migration.task, migration.source, migration.target)
 }
 
 /// Runs `clusterctl cancel`.

@@ -10,10 +10,10 @@ use dray_model::{CpuMillis, MemoryBytes};
 use dray_proto::v1::namespace_service_client::NamespaceServiceClient;
 use dray_proto::v1::{Namespace, PutNamespaceRequest};
 
-use super::get;
 use crate::connection::parse_namespace;
 use crate::deletion;
 use crate::error::bail_usage;
+use crate::listing;
 use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, Scope};
@@ -114,7 +114,9 @@ pub(crate) async fn run(
         Command::Set(args) => {
             put(args, client.get(&args.name).await?, "configured", client, out).await?
         }
-        Command::List { output } => get::print_all(client, kind, Scope::All, *output, out).await?,
+        Command::List { output } => {
+            listing::print_all(client, kind, Scope::All, *output, out).await?
+        }
         Command::Delete { names, wait } => {
             let target = ObjectSelection { kind, names: names.clone() };
             return deletion::delete_and_wait(client, &target, Default::default(), *wait, out)

@@ -1,7 +1,7 @@
 //! `node`: adds and removes machines, declares one off, approves what a node claims, and revokes
 //! its key.
 
-pub(super) mod add;
+mod add;
 mod remove;
 
 use std::process::ExitCode;
@@ -11,12 +11,11 @@ use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::trust_service_client::TrustServiceClient;
 use dray_proto::v1::{ApproveNodeRequest, MarkNodeOffRequest, RevokeNodeRequest};
 
-use super::EXIT_INTERRUPTED;
 use crate::connection::Connection;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::escape::printable;
-use crate::wait::unless_interrupted;
+use crate::wait::resumable;
 
 const APPROVE_HELP: &str = "\
 Examples:
@@ -129,18 +128,6 @@ pub(crate) async fn run(
     }
 
     Ok(ExitCode::SUCCESS)
-}
-
-/// Runs steps that are safe to repeat, and cleans up after Ctrl-C.
-pub(super) async fn resumable(
-    steps: impl AsyncFnOnce(&mut Printer) -> anyhow::Result<()>,
-    out: &mut Printer,
-) -> anyhow::Result<ExitCode> {
-    if unless_interrupted(steps(out)).await?.is_some() {
-        return Ok(ExitCode::SUCCESS);
-    }
-    out.note("interrupted; repeat the command to continue");
-    Ok(EXIT_INTERRUPTED.into())
 }
 
 /// Returns what was approved.

@@ -2,17 +2,13 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Context, ensure};
 use dray_api::Object as _;
-use dray_client::{Client, request_id};
-use dray_proto::v1::task_service_client::TaskServiceClient;
-use dray_proto::v1::{PauseTaskRequest, Task};
+use dray_client::Client;
 
 use super::style;
-use super::wait::wait_for_tasks;
 use crate::object::{Object, ObjectKind, bare_name};
 use crate::output::{Format, Printer};
-use crate::wait::with_timeout;
+use crate::wait::set_paused;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -60,37 +56,4 @@ pub(crate) async fn run(
     }
 
     Ok(ExitCode::SUCCESS)
-}
-
-/// Pauses or unpauses a task, and waits until its node has applied the change.
-pub(super) async fn set_paused(
-    client: &Client,
-    name: &str,
-    paused: bool,
-    out: &mut Printer,
-) -> anyhow::Result<Task> {
-    let request = PauseTaskRequest {
-        name: name.into(),
-        paused: Some(paused),
-        request_id: request_id(),
-        ..Default::default()
-    };
-    let task = client
-        .call(async |channel| TaskServiceClient::new(channel).pause_task(request.clone()).await)
-        .await?;
-
-    let judge = |_: &Task, now: Option<&Task>| {
-        let now = now.with_context(|| format!("task {name} was deleted while waiting"))?;
-        ensure!(
-            now.pause_requested == paused,
-            "task {name} has exited, or was paused or unpaused by another request"
-        );
-        Ok((now.paused == paused).then(|| now.clone()))
-    };
-
-    let mut done = with_timeout(client, "waiting for the task's node", out, async |out| {
-        wait_for_tasks(client, &[task], judge, out).await
-    })
-    .await?;
-    done.pop().context("the watch returned no task")
 }

@@ -13,10 +13,9 @@ use dray_proto::v1::balancer_service_client::BalancerServiceClient;
 use dray_proto::v1::{LoadShares, Migration, RebalanceRequest, RebalanceResponse};
 
 use super::EXIT_INTERRUPTED;
-use super::migrate::follow;
 use crate::output::text::count;
 use crate::output::{Format, Printer, table};
-use crate::wait::WaitFlags;
+use crate::wait::{self, WaitFlags};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -96,14 +95,14 @@ pub(crate) async fn run(
         plan.migrations.iter().filter_map(|planned| planned.migration.clone()).collect();
     let mut code = ExitCode::SUCCESS;
     if args.wait.is_enabled() && !args.dry_run && !started.is_empty() {
-        let Some(ended) = follow::wait_until_finished(&started, client, out).await? else {
+        let Some(ended) = wait::migration::wait_until_finished(&started, client, out).await? else {
             return Ok(ExitCode::from(EXIT_INTERRUPTED));
         };
         if args.output.is_human_readable() {
-            follow::print_summaries(client, &ended, args.output, out).await?;
+            wait::migration::print_summaries(client, &ended, args.output, out).await?;
         }
 
-        code = follow::exit_code(&ended);
+        code = wait::migration::exit_code(&ended);
         for (planned, migration) in plan.migrations.iter_mut().zip(ended) {
             planned.migration = Some(migration);
         }

@@ -2,14 +2,12 @@
 
 use std::process::ExitCode;
 
-use dray_api::Object;
-use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy, request_id};
-use dray_proto::v1::workload_service_client::WorkloadServiceClient;
-use dray_proto::v1::{PullPolicy, RestartWorkloadRequest, Workload};
+use dray_client::Client;
 
 use super::workloads;
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
+use crate::restart::send;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 
 const EXAMPLES: &str = "\
@@ -56,28 +54,4 @@ pub(crate) async fn run(
     }
 
     Ok(ExitCode::SUCCESS)
-}
-
-/// Starts a rolling restart. The scheduler first pulls the images that have
-/// `imagePullPolicy: always`, which may take longer than a request usually may.
-pub(super) async fn send(
-    client: &Client,
-    workload: &Workload,
-    validate_only: bool,
-) -> Result<Workload, CallError> {
-    let templates = workload.spec.iter().filter_map(|spec| spec.template.as_ref());
-    let mut containers =
-        templates.flat_map(|template| template.init_containers.iter().chain(&template.containers));
-    let pulls = containers.any(|container| container.image_pull_policy() == PullPolicy::Always);
-    let name = workload.name().into();
-
-    let request = RestartWorkloadRequest {
-        name,
-        etag: String::new(),
-        request_id: request_id(),
-        validate_only,
-    };
-    let restart =
-        async |channel| WorkloadServiceClient::new(channel).restart_workload(request.clone()).await;
-    client.call_with(RetryPolicy::FailFast, (!pulls).then_some(ATTEMPT_TIMEOUT), restart).await
 }

@@ -16,8 +16,7 @@ use dray_api::Object;
 use dray_api::manifest::Definition;
 use dray_client::{CallError, Client, Selection, WatchEvent};
 use dray_model::ids::TaskId;
-use dray_model::namespace::explicit;
-use dray_model::namespace::{self, qualify};
+use dray_model::namespace::{explicit, qualify};
 use dray_model::resources::{CpuMillis, MemoryBytes};
 use dray_proto::time::duration;
 use dray_proto::v1::apply_result::Result as Applied;
@@ -25,12 +24,14 @@ use dray_proto::v1::{
     self as wire, ApplyRequest, PullPolicy, RestartMode, Task, TaskPhase, Workload, WorkloadType,
 };
 
-use super::{EXIT_INTERRUPTED, apply, exec, logs};
+use super::{EXIT_INTERRUPTED, apply};
 use crate::deletion;
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection, status_message};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
+use crate::stream::exec;
+use crate::stream::logs::{self, LogOptions};
 use crate::wait::{unless_interrupted, with_timeout};
 
 /// How long a finished job created by `clusterctl run` is kept before it is deleted automatically.
@@ -212,14 +213,21 @@ async fn attach(
         let shell = || vec!["sh".to_owned()];
         let argv: Vec<String> = args.entrypoint.iter().chain(&args.command).cloned().collect();
         let command = if argv.is_empty() { shell() } else { argv };
-        return exec::run(&exec::Args::new(task, command, args.stdin, args.tty), client, out).await;
+        let start = wire::ExecStart {
+            task,
+            command,
+            stdin: args.stdin,
+            tty: args.tty,
+            ..Default::default()
+        };
+        return exec::run(start, client, out).await;
     }
 
-    let follow = logs::Args::follow(task.clone());
+    let follow = LogOptions::following();
     let mut last_exit = None;
     // Cancel-safe: the watch stores each exit status as soon as it sees it.
     tokio::select! {
-        followed = logs::run(&follow, client, namespace::of(name), out) => followed?,
+        followed = logs::print(&task, &follow, client, out) => followed?,
         never = watch_exit(client, &task, &mut last_exit) => match never {},
     };
 

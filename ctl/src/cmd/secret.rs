@@ -11,14 +11,15 @@ use dray_client::{CallError, Client, request_id};
 use dray_model::secret::{SecretEntries, SecretId, SecretKind, SecretRef};
 use dray_proto::v1::config_service_client::ConfigServiceClient;
 use dray_proto::v1::secret_service_client::SecretServiceClient;
-use dray_proto::v1::{self as wire, PutConfigResponse, PutMode, PutSecretResponse};
+use dray_proto::v1::{self as wire, PutMode};
 
-use super::{ScopeFlag, get, style};
+use super::{ScopeFlag, style};
 use crate::deletion::{self, DeleteOptions};
 use crate::error::bail_usage;
-use crate::object::{self, Object, ObjectSelection};
-use crate::output::text::dry_suffix;
-use crate::output::{Format, Printer, enum_name};
+use crate::listing;
+use crate::object::{self, ObjectSelection};
+use crate::output::{Format, Printer};
+use crate::render::secret::Stored;
 
 const USAGE_HELP: &str = "\
 Containers consume the values as environment variables or files (see docs/secrets.md):
@@ -116,49 +117,6 @@ struct PutArgs {
     output: Format,
 }
 
-/// The result of writing a secret or config.
-pub(super) struct Stored {
-    object: Object,
-    change: wire::Change,
-    effects: Vec<String>,
-}
-
-impl From<PutSecretResponse> for Stored {
-    fn from(response: PutSecretResponse) -> Stored {
-        let change = response.change();
-        Stored {
-            object: Object::Secret(response.secret.unwrap_or_default()),
-            change,
-            effects: response.effects,
-        }
-    }
-}
-
-impl From<PutConfigResponse> for Stored {
-    fn from(response: PutConfigResponse) -> Stored {
-        let change = response.change();
-        Stored {
-            object: Object::Config(response.config.unwrap_or_default()),
-            change,
-            effects: response.effects,
-        }
-    }
-}
-
-impl Stored {
-    /// Prints whether the secret or config changed, and the effects on the workloads that use it.
-    pub(super) fn report(&self, dry_run: bool, out: &mut Printer) -> std::io::Result<()> {
-        let kind = self.object.kind().singular();
-        let name = self.object.name();
-        out.line(format_args!(
-            "{kind}/{name} {}{}",
-            enum_name::change(self.change),
-            dry_suffix(dry_run)
-        ))?;
-        self.effects.iter().try_for_each(|effect| out.line(format_args!("  {effect}")))
-    }
-}
-
 /// Runs a `clusterctl secret` or `clusterctl config` subcommand.
 pub(crate) async fn run(
     kind: SecretKind,
@@ -173,7 +131,7 @@ pub(crate) async fn run(
         Command::Set { put, replace: true } => (put, PutMode::Replace),
         Command::Set { put, replace: false } => (put, PutMode::Merge),
         Command::List { output, scope } => {
-            return get::print_all(client, listed, scope.or(namespace), *output, out)
+            return listing::print_all(client, listed, scope.or(namespace), *output, out)
                 .await
                 .map(|()| ExitCode::SUCCESS);
         }

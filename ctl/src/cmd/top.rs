@@ -1,7 +1,7 @@
 //! `top`: shows the resource usage of nodes, tasks and containers.
 
 mod containers;
-pub(super) mod usage;
+mod usage;
 
 use std::process::ExitCode;
 

@@ -53,7 +53,8 @@ pub(crate) struct Args {
     #[arg(long)]
     no_browser: bool,
     /// How long a link works. The command then prints a new one
-    #[arg(long, value_name = "DURATION", default_value = "8h", value_parser = crate::cmd::token::parse_ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "8h")]
+    #[arg(value_parser = crate::token::parse_ttl)]
     ttl: Duration,
 }
 

@@ -9,14 +9,14 @@ use dray_model::object::user::RoleBinding;
 use dray_proto::v1::user_service_client::UserServiceClient;
 use dray_proto::v1::{PutUserRequest, User};
 
-use super::get;
-use super::token::{TokenFlags, context_of};
 use crate::connection::Connection;
 use crate::deletion;
 use crate::error::bail_usage;
+use crate::listing;
 use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, Scope};
+use crate::token::{TokenFlags, context_of};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -106,7 +106,9 @@ pub(crate) async fn run(
             put(args, client.get(&args.name).await?, client).await?;
             out.line(format_args!("user/{} configured{}", args.name, dry_suffix(args.dry_run)))?;
         }
-        Command::List { output } => get::print_all(client, kind, Scope::All, *output, out).await?,
+        Command::List { output } => {
+            listing::print_all(client, kind, Scope::All, *output, out).await?
+        }
         Command::Delete { names } => {
             let target = ObjectSelection { kind, names: names.clone() };
             return Ok(deletion::delete_objects(client, &target, Default::default(), out).await?.1);

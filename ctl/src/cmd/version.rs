@@ -2,13 +2,10 @@
 
 use std::process::ExitCode;
 
-use serde::Serialize;
-
 use crate::cluster_status::status;
 use crate::connection::Connection;
 use crate::output::{Format, Printer};
-
-const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
+use crate::render::view::{CLIENT_VERSION, versions};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,18 +20,6 @@ pub(crate) struct Args {
     output: Format,
 }
 
-/// The output of `version -o json`: the `clusterctl` version, and the scheduler's if one responded.
-#[derive(Serialize)]
-pub(super) struct Versions<'a> {
-    client: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    server: Option<&'a str>,
-}
-
-pub(super) fn view(server: Option<&str>) -> Versions<'_> {
-    Versions { client: CLIENT_VERSION, server }
-}
-
 /// Runs `clusterctl version`.
 pub(crate) async fn run(
     args: &Args,
@@ -43,7 +28,7 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let server = server_version(connection).await.ok();
     match args.output {
-        Format::Data(encoding) => out.data(encoding, &view(server.as_deref()))?,
+        Format::Data(encoding) => out.data(encoding, &versions(server.as_deref()))?,
         Format::Table | Format::Wide | Format::Name => {
             out.line(format_args!("client {CLIENT_VERSION}"))?;
             out.line(format_args!("server {}", server.as_deref().unwrap_or("not reachable")))?;

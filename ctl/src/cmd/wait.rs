@@ -5,15 +5,14 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use dray_api::Object;
 use dray_api::wait::{READY, Verdict};
-use dray_client::{Client, Selection};
+use dray_client::Client;
 use dray_proto::v1::{Task, TaskPhase};
 use serde_json::json;
 
-use crate::object::{ObjectKind, bare_name, status_message};
+use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
-use crate::output::progress::Spinner;
 use crate::stream::container::ReportFormat;
-use crate::wait::{WatchCache, with_timeout};
+use crate::wait::{wait_for_tasks, with_timeout};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -112,41 +111,6 @@ fn is_ready(first: &Task, now: Option<&Task>) -> Result<bool> {
         Some(Verdict::Met(_)) => Ok(true),
         Some(Verdict::Pending(_)) | None => Ok(false),
         Some(Verdict::Failed(why)) => bail!("task {name} will not become ready: {why}"),
-    }
-}
-
-/// Watches tasks until `judge` has returned a result for each. `judge` receives a task's initial
-/// state and its current state, which is `None` once the task is deleted.
-pub(super) async fn wait_for_tasks<T>(
-    client: &Client,
-    tasks: &[Task],
-    judge: impl Fn(&Task, Option<&Task>) -> Result<Option<T>>,
-    out: &mut Printer,
-) -> Result<Vec<T>> {
-    if tasks.is_empty() {
-        return Ok(Vec::new());
-    }
-
-    let mut known =
-        WatchCache::<Task>::open(client, Selection::any_of("name", tasks.iter().map(Task::name)))
-            .await?;
-    let mut waiting = Spinner::new(out);
-    let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
-
-    loop {
-        for (first, result) in tasks.iter().zip(&mut results).filter(|(_, result)| result.is_none())
-        {
-            *result = judge(first, known.objects.get(first.name()))?;
-        }
-
-        let Some(open) = results.iter().position(Option::is_none) else {
-            return Ok(results.into_iter().flatten().collect());
-        };
-        if let Some(task) = known.objects.get(tasks[open].name()) {
-            waiting.set_message(out, status_message(task));
-        }
-
-        known.changed().await?;
     }
 }
 

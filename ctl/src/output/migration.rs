@@ -18,6 +18,13 @@ pub(crate) fn percent(value: u32) -> String {
     if value == 0 { String::new() } else { format!("{value}%") }
 }
 
+/// Formats a migration's task and nodes: `redis-0 from node-1 to node-2`.
+pub(crate) fn format_route(migration: &wire::Migration) -> String {
+    let group =
+        if migration.group.is_empty() { String::new() } else { format!(" in {}", migration.group) };
+    format!("{} from {} to {}{group}", migration.task, migration.source, migration.target)
+}
+
 /// Returns the first line of a failure message. The remaining lines are a log excerpt.
 pub(crate) fn reason(failure: &str) -> &str {
     failure.lines().next().unwrap_or_default()

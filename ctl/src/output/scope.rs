@@ -42,3 +42,17 @@ impl Scope<'_> {
             .collect()
     }
 }
+
+/// The flag of every command that lists or selects the objects of a namespace.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct ScopeFlag {
+    /// Include all namespaces, not only the current one
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
+}
+
+impl ScopeFlag {
+    pub(crate) fn or(self, namespace: &str) -> Scope<'_> {
+        if self.all_namespaces { Scope::All } else { Scope::One(namespace) }
+    }
+}

@@ -34,3 +34,17 @@ impl FromIterator<Json> for List {
 pub(crate) fn list(items: &[Object]) -> List {
     items.iter().map(Object::json).collect()
 }
+
+pub(crate) const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The output of `version -o json`: the `clusterctl` version, and the scheduler's if one responded.
+#[derive(Serialize)]
+pub(crate) struct Versions<'a> {
+    client: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    server: Option<&'a str>,
+}
+
+pub(crate) fn versions(server: Option<&str>) -> Versions<'_> {
+    Versions { client: CLIENT_VERSION, server }
+}

@@ -21,6 +21,31 @@ type Imports = BTreeMap<String, BTreeSet<String>>;
 /// If a source file can't be read or parsed.
 #[must_use]
 pub fn violations(src: &Path) -> Vec<String> {
+    let (imports, mut violations) = scan(src);
+    violations.extend(imports.keys().filter_map(|start| cycle(&imports, start)));
+    violations
+}
+
+/// Lists the imports between the children of the module `parent`, each as `(from, to)`.
+///
+/// # Panics
+/// If a source file can't be read or parsed.
+#[must_use]
+pub fn imports_between_children(src: &Path, parent: &str) -> Vec<(String, String)> {
+    let (imports, _) = scan(src);
+
+    let mut pairs = Vec::new();
+    for (from, siblings) in imports {
+        if from.rsplit_once("::").is_some_and(|(above, _)| above == parent) {
+            pairs.extend(siblings.into_iter().map(|to| (from.clone(), to)));
+        }
+    }
+
+    pairs
+}
+
+/// Reads a crate's sources. Returns their imports, and the violations of single files.
+fn scan(src: &Path) -> (Imports, Vec<String>) {
     let mut imports = Imports::new();
     let mut violations = Vec::new();
     let reexports = reexports(&std::fs::read_to_string(src.join("lib.rs")).unwrap_or_default());
@@ -48,8 +73,7 @@ pub fn violations(src: &Path) -> Vec<String> {
         }
     }
 
-    violations.extend(imports.keys().filter_map(|start| cycle(&imports, start)));
-    violations
+    (imports, violations)
 }
 
 /// Returns the two modules in which two paths part, or `None` if one contains the other.
@@ -244,6 +268,22 @@ mod tests {
         let found: Vec<_> =
             crates().into_iter().filter(|dir| *dir != "tests/sim").flat_map(of_crate).collect();
         assert!(found.is_empty(), "{}", found.join("\n"));
+    }
+
+    #[test]
+    fn commands_do_not_import_each_other() {
+        let src = root().join("ctl/src");
+        let commands: BTreeSet<String> = std::fs::read_dir(src.join("cmd"))
+            .unwrap()
+            .map(|entry| format!("cmd::{}", entry.unwrap().path().file_stem().unwrap().display()))
+            .collect();
+
+        // Every command that writes a manifest's objects does so through `apply`.
+        let mut found = imports_between_children(&src, "cmd");
+        assert!(found.contains(&("cmd::edit".into(), "cmd::apply".into())), "{found:?}");
+        found.retain(|(_, to)| commands.contains(to) && to != "cmd::apply");
+
+        assert!(found.is_empty(), "move what these share beside `cmd`: {found:?}");
     }
 
     #[track_caller]

@@ -14,12 +14,12 @@ use dray_model::{VolumeId, namespace};
 use dray_proto::status::Reason;
 use dray_proto::v1::{ApplyWorkloadResponse, Image, Namespace, PullPolicy, Volume, Workload};
 
-use crate::cmd::image::build::{BuildOptions, build};
-use crate::cmd::restart;
 use crate::deletion::{DeleteOptions, delete_quietly};
+use crate::image::build::{BuildOptions, build};
 use crate::manifest::{ManifestProblem, ManifestProblems, Manifests};
 use crate::object::{self, Namespacing, ObjectKind, ObjectSelection};
 use crate::output::Printer;
+use crate::restart;
 use crate::wait::{WaitGoal, wait_until_ready, wait_until_started};
 
 /// Selects which of a Compose project's images are built.

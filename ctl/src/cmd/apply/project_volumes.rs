@@ -20,11 +20,11 @@ use dray_client::{Client, Selection};
 use dray_model::{TaskId, VolumeId, WorkloadName};
 use dray_proto::v1::{Volume, Workload};
 
-use crate::cmd::volume;
 use crate::deletion;
 use crate::manifest::Manifests;
 use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::Printer;
+use crate::volume;
 use crate::wait::with_timeout;
 
 /// A workload's name and the names of the volumes it mounts.

@@ -11,9 +11,9 @@ use dray_proto::v1::apply_service_client::ApplyServiceClient;
 use dray_proto::v1::{ApplyRequest, ApplyResponse, Document, PullProgress};
 use tonic::{Response, Status};
 
-use crate::cmd::image::progress::ProgressLine;
 use crate::manifest::{Manifest, ManifestProblem, ManifestProblems};
 use crate::output::Printer;
+use crate::output::image_progress::ProgressLine;
 use crate::wait::with_timeout;
 
 /// How often a request is sent if its scheduler or the leader fails during a pull.

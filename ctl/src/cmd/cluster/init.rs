@@ -17,17 +17,16 @@ use dray_proto::v1::{BootstrapClusterRequest, CreateTokenRequest, JoinTokenKind}
 
 use super::key;
 use crate::cluster_status;
-use crate::cmd::join_token::{LabelFlags, with_token};
-use crate::cmd::node::add::wait_until_ready;
-use crate::cmd::node::resumable;
-use crate::cmd::token::context_of;
 use crate::connection::Connection;
 use crate::context::{ClientConfig, ClusterContext};
+use crate::joining::{LabelFlags, wait_until_ready, with_token};
 use crate::machine::settings::Settings;
 use crate::machine::setup::Setup;
 use crate::machine::{InstallFlags, Machine, SshFlags};
 use crate::output::Printer;
 use crate::output::progress::step;
+use crate::token::context_of;
+use crate::wait::resumable;
 
 const FIRST_SCHEDULER: &str = "id = 1\ncluster_cidr = '10.88.0.0/16'";
 const ADMIN_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);

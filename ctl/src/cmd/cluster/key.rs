@@ -59,7 +59,8 @@ pub(crate) struct CertificateArgs {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// How long the certificate is valid
-    #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = crate::cmd::token::parse_ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "90d")]
+    #[arg(value_parser = crate::token::parse_ttl)]
     ttl: Duration,
 }
 

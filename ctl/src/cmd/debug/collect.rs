@@ -22,15 +22,14 @@ use super::report::BundleSummary;
 use super::select::{MAX_DESCRIBED_PER_KIND, MAX_TASK_LOGS, objects_to_describe, tasks_to_log};
 use super::tail;
 use crate::cluster_status::status;
-use crate::cmd::describe::latest_related;
-use crate::cmd::version;
 use crate::connection::Connection;
 use crate::local_cluster::daemon_logs;
-use crate::object::{self, Object, ObjectKind};
+use crate::object::{self, Object, ObjectKind, latest_related};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::render;
 use crate::render::status::StatusView;
+use crate::render::view::versions;
 
 /// Per-request timeout when `--timeout` isn't set.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -159,7 +158,7 @@ impl<'a> BundleCollector<'a> {
     /// Adds the client and server versions to the support bundle. This file doesn't count toward
     /// `files_collected`, because it is written even if the cluster is unreachable.
     fn version(&mut self, server: Option<&str>) -> Result<()> {
-        self.archive.add("version.json", &json(&version::view(server))?)
+        self.archive.add("version.json", &json(&versions(server))?)
     }
 
     async fn fetch_lists(&mut self, clients: &Clients) {

@@ -7,11 +7,11 @@ use dray_client::{Client, RetryPolicy};
 use dray_model::namespace::explicit;
 use dray_proto::v1::{CommitRequest, Image, Task, TaskPhase};
 
-use crate::cmd::{EXIT_INTERRUPTED, pause};
+use crate::cmd::EXIT_INTERRUPTED;
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::stream::container::{ContainerArgs, ContainerRef, containers};
-use crate::wait::unless_interrupted;
+use crate::wait::{set_paused, unless_interrupted};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -55,7 +55,7 @@ pub(super) async fn run(
     let pauses = found.phase() == TaskPhase::Running && !found.pause_requested && !args.no_pause;
     let made = unless_interrupted(async {
         if pauses {
-            pause::set_paused(client, &task, true, out).await?;
+            set_paused(client, &task, true, out).await?;
         }
         commit(args, client, out).await
     })
@@ -63,7 +63,7 @@ pub(super) async fn run(
 
     // Unpause even after an error or Ctrl-C.
     let unpaused = if pauses {
-        unless_interrupted(pause::set_paused(client, &task, false, out)).await.map(drop)
+        unless_interrupted(set_paused(client, &task, false, out)).await.map(drop)
     } else {
         Ok(())
     };

@@ -1,20 +1,16 @@
 //! `image export`: writes an image as an OCI archive.
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::Context;
 use dray_client::Client;
-use dray_proto::v1::ExportImageRequest;
-use dray_proto::v1::image_service_client::ImageServiceClient;
 
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::error::bail_usage;
+use crate::image::export;
 use crate::output::Printer;
-use crate::output::progress::TransferProgress;
 use crate::output::text::bytes;
-use crate::stream::container::next;
 use crate::stream::download;
 use crate::wait::unless_interrupted;
 
@@ -51,7 +47,7 @@ pub(super) async fn run(
             );
         }
 
-        return write(client, &args.reference, std::io::stdout(), out)
+        return export(client, &args.reference, std::io::stdout(), out)
             .await
             .map(|_| ExitCode::SUCCESS);
     };
@@ -64,7 +60,7 @@ pub(super) async fn run(
     );
 
     let saved = download::to_file(path, async |file| {
-        write(client, &args.reference, file.try_clone().await?.into_std().await, out).await
+        export(client, &args.reference, file.try_clone().await?.into_std().await, out).await
     });
     let Some(size) = unless_interrupted(saved).await? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
@@ -78,30 +74,4 @@ pub(super) async fn run(
     ))?;
 
     Ok(ExitCode::SUCCESS)
-}
-
-/// Downloads a container image from the cluster and writes it to `to` as an OCI archive. Returns
-/// the archive's size in bytes.
-pub(super) async fn write(
-    client: &Client,
-    reference: &str,
-    mut to: impl Write,
-    out: &Printer,
-) -> anyhow::Result<u64> {
-    let open = async |channel| {
-        ImageServiceClient::new(channel)
-            .export_image(ExportImageRequest { name: reference.into() })
-            .await
-    };
-    let mut chunks = client.call(open).await?;
-    let mut progress = TransferProgress::new(out);
-
-    while let Some(chunk) = next(&mut chunks).await? {
-        to.write_all(&chunk.data)
-            .and_then(|()| to.flush())
-            .context("failed to write the image archive")?;
-        progress.add(&chunk.data);
-    }
-
-    Ok(progress.bytes)
 }

@@ -10,8 +10,9 @@ use dray_proto::v1::image_event::Event;
 use dray_proto::v1::image_service_client::ImageServiceClient;
 use dray_proto::v1::{Image, ImageEvent, PullImageRequest, PushImageRequest, SearchImagesRequest};
 
-use super::progress::ProgressLine;
-use super::{build, report};
+use super::report;
+use crate::image::build;
+use crate::output::image_progress::ProgressLine;
 use crate::output::{Format, Printer};
 
 const PULL_EXAMPLES: &str = "\

@@ -20,12 +20,12 @@ use dray_proto::v1::{
 };
 
 use crate::cluster_status;
-use crate::cmd::join_token::{LabelFlags, with_token};
-use crate::cmd::scheduler;
 use crate::connection::Connection;
+use crate::joining::{LabelFlags, wait_until_ready, with_token};
 use crate::machine::settings::Settings;
-use crate::machine::setup::{POLL_INTERVAL, START_TIMEOUT};
+use crate::machine::setup::POLL_INTERVAL;
 use crate::machine::{InstallFlags, Machine, SshFlags};
+use crate::membership;
 use crate::output::Printer;
 use crate::output::progress::step;
 use crate::render::status::is_ready;
@@ -185,30 +185,6 @@ async fn approve_address(
         .map(drop)
 }
 
-/// Waits until the cluster hears from a node, at the address that it claims.
-pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node> {
-    let started = Instant::now();
-    while started.elapsed() < START_TIMEOUT {
-        let claims = cluster_status::status(client).await?.unapproved_nodes.remove(name);
-        if let Some(claims) = claims.filter(|claims| claims.starts_with("the address")) {
-            bail!(
-                "node/{name} claims {claims}; if that is right, run `clusterctl node approve \
-                 {name}`"
-            );
-        }
-
-        match client.find::<Node>(name).await? {
-            Some(node) if is_ready(&node) => return Ok(node),
-            Some(_) | None => tokio::time::sleep(POLL_INTERVAL).await,
-        }
-    }
-
-    bail!(
-        "node/{name} has joined, but its agent doesn't connect; see `journalctl -u \
-         dray-node-agent` on the machine"
-    )
-}
-
 /// `former` is the scheduler that the cluster has at the node's last address.
 async fn add_scheduler(
     args: &Args,
@@ -223,7 +199,7 @@ async fn add_scheduler(
     let former = status.schedulers.iter().find(|one| Some(one.id) == former);
     if let Some(member) = former.filter(|one| one.cluster_id == status.cluster_id && !one.learner) {
         out.line(format_args!("scheduler/{} is ready at {}", member.id, member.address))?;
-        return scheduler::update_contexts(&status, connection, out);
+        return membership::update_contexts(&status, connection, out);
     }
 
     if let Some(id) = own.filter(|id| status.removed_schedulers.contains(id)) {
@@ -234,7 +210,7 @@ async fn add_scheduler(
     }
 
     if let Some(gone) = former.filter(|_| own.is_none()) {
-        scheduler::remove(gone.id, false, connection, out).await?;
+        membership::remove(gone.id, false, connection, out).await?;
     }
 
     let token = args.labels.request(JoinTokenKind::Scheduler, Some(node.name()));
@@ -250,7 +226,7 @@ async fn add_scheduler(
         .or_else(|| status.schedulers.iter().find(|one| Some(one.id) == own));
     let added =
         added.with_context(|| format!("no scheduler is at the address of node/{}", node.name()))?;
-    scheduler::finish_adding(added.id, connection, out).await
+    membership::finish_adding(added.id, connection, out).await
 }
 
 /// Returns the newest scheduler on a node's machine.

@@ -13,13 +13,13 @@ use dray_proto::v1::{Checkpoint, DeleteNodeRequest, Image, Node, Volume};
 
 use super::add::scheduler_at;
 use crate::cluster_status;
-use crate::cmd::{drain, scheduler};
 use crate::connection::Connection;
 use crate::machine::{Machine, Role, SshFlags};
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::progress::step;
 use crate::render::status::is_ready;
+use crate::{drain, membership};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -72,7 +72,7 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
 
     let scheduler = node.as_ref().and_then(|node| scheduler_at(&status, node)).map(|one| one.id);
     if let Some(id) = scheduler {
-        scheduler::request_removal(id, true, client).await?;
+        membership::request_removal(id, true, client).await?;
     }
 
     if let Some(machine) =
@@ -95,7 +95,7 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     }
 
     if let Some(id) = scheduler {
-        scheduler::remove(id, false, connection, out).await?;
+        membership::remove(id, false, connection, out).await?;
     }
 
     match &machine {
@@ -158,9 +158,9 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
         return request_deletion(name, force, true, client).await;
     }
 
-    let drained = drain::run(&drain::Args::of(name), client, out).await?;
+    let drained = drain::run(name, &drain::DrainOptions::default(), client, out).await?;
     ensure!(
-        drained != crate::cmd::EXIT_INTERRUPTED.into(),
+        drained != crate::wait::EXIT_INTERRUPTED.into(),
         "interrupted; repeat the command to continue"
     );
     ensure!(

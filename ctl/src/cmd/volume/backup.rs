@@ -12,10 +12,10 @@ use dray_client::Client;
 use dray_host::clock::unix_ms;
 
 use super::file::{print_imported, receive, send};
-use super::list;
 use crate::error::{UsageError, bail_usage};
 use crate::output::Printer;
 use crate::output::text::bytes;
+use crate::volume::list;
 
 pub(super) const BACKUP_EXAMPLES: &str = "\
 Examples:

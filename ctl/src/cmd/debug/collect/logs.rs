@@ -12,8 +12,8 @@ use tonic::Code;
 
 use super::{BundleCollector, file_name, is_unresponsive};
 use crate::cmd::debug::tail::LogTail;
-use crate::cmd::logs::read;
 use crate::output::text::rfc3339;
+use crate::stream::logs::read;
 
 /// Maximum number of lines of each container log in a support bundle.
 const MAX_LOG_LINES: u64 = 1000;

@@ -1,5 +1,7 @@
 //! Shows the progress of migrations until they finish.
 
+mod aborted;
+
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,18 +13,19 @@ use dray_proto::time::WireTime;
 use dray_proto::v1::{Migration, MigrationPhase};
 use tonic::Status;
 
-use super::{aborted, format_route};
-use crate::output::migration::{is_finished, migration_stats, phases, reason, rounds, steps};
+use super::{unless_interrupted, with_timeout};
+use crate::output::migration::{
+    format_route, is_finished, migration_stats, phases, reason, rounds, steps,
+};
 use crate::output::progress::MigrationDisplay;
 use crate::output::text::micros;
 use crate::output::{Format, Printer};
-use crate::wait::{unless_interrupted, with_timeout};
 
 /// How long to wait for the source nodes to clean up after the tasks have migrated.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shows progress until all migrations have finished. Returns `None` on Ctrl-C.
-pub(in crate::cmd) async fn wait_until_finished(
+pub(crate) async fn wait_until_finished(
     started: &[Migration],
     client: &Client,
     out: &mut Printer,
@@ -55,13 +58,13 @@ pub(in crate::cmd) async fn wait_until_finished(
 }
 
 /// Returns the exit code for finished migrations: 1 if any was aborted.
-pub(in crate::cmd) fn exit_code(ended: &[Migration]) -> ExitCode {
+pub(crate) fn exit_code(ended: &[Migration]) -> ExitCode {
     let aborted = ended.iter().any(|migration| migration.phase() == MigrationPhase::Aborted);
     if aborted { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 /// Prints the outcome of each migration.
-pub(in crate::cmd) async fn print_summaries(
+pub(crate) async fn print_summaries(
     client: &Client,
     ended: &[Migration],
     format: Format,

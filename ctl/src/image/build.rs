@@ -1,4 +1,4 @@
-//! `image build`: builds an image locally with buildah and imports it directly into the cluster.
+//! Builds an image locally with buildah and imports it directly into the cluster.
 //!
 //! Intermediate archives are unlinked temporary files, so Ctrl-C leaves nothing behind.
 
@@ -15,44 +15,8 @@ use dray_model::image::normalized;
 use dray_proto::v1::Image;
 use tokio::process::Command;
 
-use super::inspect::ImageDetails;
-use crate::output::{Format, Printer};
-
-const EXAMPLES: &str = "\
-Examples:
-  # Build an image from the current directory
-  clusterctl image build -t shop:2 .
-
-  # Build one stage of a specific Dockerfile
-  clusterctl image build -t shop:2 -f deploy/Dockerfile --target release --build-arg VERSION=2 .
-
-Requires buildah on this machine. No registry is needed: the image is imported directly into the
-cluster. Base images (FROM) are taken from the cluster if present, and otherwise pulled by buildah.";
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(super) struct Args {
-    /// Build context directory
-    directory: PathBuf,
-    /// Image name and tag (default: the directory name)
-    #[arg(short, long, value_name = "REFERENCE")]
-    tag: Option<String>,
-    /// Path to the Dockerfile (default: Containerfile or Dockerfile in the build context)
-    #[arg(short, long, value_name = "FILE")]
-    file: Option<PathBuf>,
-    /// Set a build-time variable. Without a value, it is taken from the environment
-    #[arg(long, value_name = "NAME[=VALUE]")]
-    build_arg: Vec<String>,
-    /// Build stage to stop at
-    #[arg(long, value_name = "STAGE")]
-    target: Option<String>,
-    /// Output format
-    #[arg(short, long, default_value = "table")]
-    output: Format,
-    /// Extra options passed to `buildah build`, such as --no-cache
-    #[arg(last = true, value_name = "OPTION")]
-    options: Vec<String>,
-}
+use super::details::ImageDetails;
+use crate::output::Printer;
 
 /// The inputs of a container image build.
 #[derive(Debug, Clone, Default)]
@@ -78,26 +42,6 @@ struct BaseImage {
     name: String,
     archive: AnonymousFile,
     has_full_history: bool,
-}
-
-/// Runs `clusterctl image build`.
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let context = args
-        .directory
-        .canonicalize()
-        .with_context(|| format!("failed to open build context {}", args.directory.display()))?;
-    let directory = context.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-
-    let wanted = BuildOptions {
-        context,
-        dockerfile: args.file.clone(),
-        args: args.build_arg.clone(),
-        target: args.target.clone(),
-        name: args.tag.clone().unwrap_or(directory),
-        options: args.options.clone(),
-    };
-    let image = build(client, &wanted, out).await?;
-    super::report(out, vec![image], "built", args.output)
 }
 
 /// Builds an image and imports it into the cluster. buildah's output goes to stderr.
@@ -146,7 +90,7 @@ pub(crate) async fn build(
 }
 
 /// Imports a local buildah, podman or Docker image into the cluster.
-pub(super) async fn send_local(
+pub(crate) async fn send_local(
     client: &Client,
     source: &str,
     name: &str,
@@ -198,7 +142,7 @@ async fn export_base_images(
     for name in base_names(&String::from_utf8_lossy(&text)) {
         if known.iter().any(|image| image.name() == normalized(name)) {
             let archive = AnonymousFile::new()?;
-            super::export::write(client, name, &archive.0, out).await?;
+            super::export(client, name, &archive.0, out).await?;
             let has_full_history = ImageDetails::get(client, name).await?.has_full_history();
             bases.push(BaseImage { name: name.into(), archive, has_full_history });
         }

@@ -11,7 +11,7 @@ use crate::object::{Object, ObjectKind, ObjectSelection};
 
 /// Flags that filter tasks and events.
 #[derive(Debug, Clone, Default, PartialEq, clap::Args)]
-pub(super) struct ObjectFilter {
+pub(crate) struct ObjectFilter {
     /// Only list tasks on this node
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
@@ -30,7 +30,7 @@ impl ObjectFilter {
     /// Checks that the filter flags apply to the kind of object being listed.
     /// `get events task/web-0` is shorthand for `get events --for task/web-0`, so such names are
     /// moved from `target` into the filter.
-    pub(super) fn resolve_for(
+    pub(crate) fn resolve_for(
         mut self,
         target: &mut ObjectSelection,
         namespace: &str,
@@ -51,11 +51,11 @@ impl ObjectFilter {
         Ok(self)
     }
 
-    pub(super) fn names_objects(&self) -> bool {
+    pub(crate) fn names_objects(&self) -> bool {
         !self.objects.is_empty()
     }
 
-    pub(super) fn matches(&self, object: &Object, now_ms: u64) -> bool {
+    pub(crate) fn matches(&self, object: &Object, now_ms: u64) -> bool {
         match object {
             Object::Task(task) => self.node.as_ref().is_none_or(|node| *node == task.node),
             Object::Event(event) => {

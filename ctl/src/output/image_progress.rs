@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use dray_proto::v1::ImageProgress;
 
-use crate::output::Printer;
-use crate::output::escape::printable;
-use crate::output::progress::Spinner;
-use crate::output::text::bytes;
+use super::Printer;
+use super::escape::printable;
+use super::progress::Spinner;
+use super::text::bytes;
 
 /// Minimum time between two progress lines if stderr isn't a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);

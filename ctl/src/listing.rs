@@ -1,0 +1,353 @@
+//! Lists and watches objects, for `get` and the `list` subcommands.
+
+mod filter;
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use dray_client::{CallError, Client, Selection, WatchEvent};
+use dray_host::clock::unix_ms;
+use dray_proto::v1::Namespace;
+pub(crate) use filter::ObjectFilter;
+
+use crate::cluster_status::client_without_quorum;
+use crate::error::bail_usage;
+use crate::object::{self, Namespacing, Object, ObjectKind, ObjectSelection, ObjectWatch};
+use crate::output::{Encoding, Format, PrintOptions, Printer, Scope, ScopeFlag, style, table};
+use crate::render;
+use crate::render::view::Change;
+
+/// How long `get` waits for a response before checking whether the schedulers have a quorum.
+const QUORUM_CHECK_DELAY: Duration = Duration::from_secs(3);
+
+/// The `get` flags that apply to every object kind.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListOptions {
+    /// Output format
+    #[arg(short, long, default_value = "table")]
+    output: Format,
+    /// After listing the objects, watch for changes
+    #[arg(short, long)]
+    watch: bool,
+    /// Label selector: a comma-separated list of key=value, key!=value, key, !key or 'key in (a,b)'
+    #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
+    selector: String,
+    /// Do not print column headers
+    #[arg(long)]
+    no_headers: bool,
+    #[command(flatten)]
+    scope: ScopeFlag,
+}
+
+/// Lists or watches the objects that the arguments of `get` name.
+pub(crate) async fn get(
+    words: &[String],
+    filter: &ObjectFilter,
+    options: &ListOptions,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let scope = options.scope.or(namespace);
+    if words == ["all"] {
+        return show_all(filter, options, client, scope, out).await;
+    }
+
+    let mut target = ObjectSelection::parse(words, namespace)?;
+    let filter = filter.clone().resolve_for(&mut target, namespace)?;
+    show(target, &filter, options, client, scope, out).await
+}
+
+/// Runs `get all`, which lists workloads, tasks and volumes.
+async fn show_all(
+    filter: &ObjectFilter,
+    options: &ListOptions,
+    client: &Client,
+    scope: Scope<'_>,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let ListOptions { output, watch, selector, no_headers, .. } = options;
+    if *watch || *filter != ObjectFilter::default() {
+        bail_usage!("`get all` can't watch or filter; name one kind, as in `get tasks -w`");
+    }
+
+    let mut lists = Vec::new();
+    for kind in [ObjectKind::Workload, ObjectKind::Task, ObjectKind::Volume] {
+        lists.push(object::select(client, kind, &kind.selection(selector, scope)).await?);
+    }
+
+    lists.retain(|list| !list.is_empty());
+    let style = PrintOptions { headers: !no_headers, scope, ..style(*output) };
+    if !output.is_human_readable() {
+        out.objects(&lists.concat(), style, false)?;
+    } else if lists.is_empty() {
+        out.note(none_found(client, "workloads, tasks or volumes", scope).await);
+    } else {
+        out.bytes(
+            lists
+                .iter()
+                .map(|list| render::table(list, style))
+                .collect::<Vec<_>>()
+                .join("\n")
+                .as_bytes(),
+        )?;
+    }
+
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Lists all objects of a kind, for `list` subcommands such as `checkpoint list`.
+pub(crate) async fn list(
+    kind: ObjectKind,
+    args: &ListOptions,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let target = ObjectSelection { kind, names: Vec::new() };
+    show(target, &ObjectFilter::default(), args, client, args.scope.or(namespace), out).await
+}
+
+/// Prints all objects of a kind, for `list` subcommands that have only `--output`, such as
+/// `image list`.
+pub(crate) async fn print_all(
+    client: &Client,
+    kind: ObjectKind,
+    scope: Scope<'_>,
+    format: Format,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let all = object::select(client, kind, &kind.selection("", scope)).await?;
+    if all.is_empty() && format.is_human_readable() {
+        out.note(none_found(client, kind.plural(), scope).await);
+    }
+    out.objects(&all, PrintOptions { scope, ..style(format) }, false)
+}
+
+/// Says that a list is empty, and whether that is because its namespace doesn't exist.
+async fn none_found(client: &Client, what: &str, scope: Scope<'_>) -> String {
+    match scope {
+        Scope::One(name) if scope != Scope::FULL_NAMES => {
+            match client.find::<Namespace>(name).await {
+                Ok(None) => format!("No {what} found: namespace {name} does not exist."),
+                Ok(Some(_)) | Err(_) => format!("No {what} found in namespace {name}."),
+            }
+        }
+        Scope::One(_) | Scope::All => format!("No {what} found."),
+    }
+}
+
+async fn show(
+    target: ObjectSelection,
+    filter: &ObjectFilter,
+    args: &ListOptions,
+    client: &Client,
+    scope: Scope<'_>,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    if !target.names.is_empty() && !args.selector.is_empty() {
+        bail_usage!("names cannot be combined with --selector");
+    }
+
+    if !target.names.is_empty()
+        && scope == Scope::All
+        && target.kind.namespacing() == Namespacing::InName
+    {
+        bail_usage!(
+            "names cannot be combined with --all-namespaces; use -n NAMESPACE or NAME.NAMESPACE"
+        );
+    }
+
+    let scope = if target.kind.namespacing() == Namespacing::None { Scope::All } else { scope };
+    let style = PrintOptions { headers: !args.no_headers, scope, ..style(args.output) };
+
+    // Objects that are named, or whose events are asked for, may be in any namespace.
+    let is_specific = !target.names.is_empty() || filter.names_objects();
+    let selection =
+        target.kind.selection(&args.selector, if is_specific { Scope::All } else { scope });
+    if args.watch {
+        let shows =
+            |object: &Object| is_named(&target, object) && filter.matches(object, style.now_ms);
+        let watch = ObjectWatch::open(client, target.kind, selection).await?;
+        return follow(client, watch, shows, WatchTable::new(target.kind, style), out).await;
+    }
+
+    let quorum_lost = async {
+        tokio::time::sleep(QUORUM_CHECK_DELAY).await;
+        client_without_quorum(client).await
+    };
+
+    // Cancel-safe: both arms only read.
+    let (mut objects, code) = tokio::select! {
+        objects = fetch(client, &target, &selection) => (objects?, ExitCode::SUCCESS),
+        Some(scheduler) = quorum_lost => {
+            out.warning("the schedulers have no quorum; showing the last known state, which may \
+                         be stale");
+            let stale = Selection { allow_stale: true, ..selection.clone() };
+            let mut objects = object::select(&scheduler, target.kind, &stale).await?;
+            objects.retain(|object| is_named(&target, object));
+            (objects, ExitCode::FAILURE)
+        }
+    };
+    objects.retain(|object| filter.matches(object, style.now_ms));
+
+    if objects.is_empty() && args.output.is_human_readable() {
+        // Without a quorum, looking up the namespace would only time out.
+        let scope = if code == ExitCode::SUCCESS { scope } else { Scope::All };
+        out.note(none_found(client, target.kind.plural(), scope).await);
+    }
+
+    out.objects(&objects, style, target.names.len() == 1)?;
+    if let Some(Object::Task(task)) = objects.iter().find(
+        |one| matches!(one, Object::Task(task) if task.node_silent && !task.message.is_empty()),
+    ) {
+        out.warning(&task.message);
+    }
+
+    Ok(code)
+}
+
+fn is_named(target: &ObjectSelection, object: &Object) -> bool {
+    target.names.is_empty() || target.names.contains(&object.name())
+}
+
+async fn fetch(
+    client: &Client,
+    target: &ObjectSelection,
+    selection: &Selection,
+) -> anyhow::Result<Vec<Object>> {
+    if target.names.is_empty() {
+        return Ok(object::select(client, target.kind, selection).await?);
+    }
+
+    let mut objects = Vec::new();
+    for name in &target.names {
+        objects.push(object::get(client, target.kind, name).await?);
+    }
+
+    Ok(objects)
+}
+
+/// Prints each object as it changes. Returns only on error, including when stdout is closed.
+async fn follow(
+    client: &Client,
+    mut watch: ObjectWatch<'_>,
+    shows: impl Fn(&Object) -> bool,
+    mut columns: WatchTable<'_>,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let style = columns.style;
+    // The last state of each object that was printed, because a removal reports only the name.
+    let mut shown = BTreeMap::new();
+    loop {
+        let (object, removed) = match next(client, &mut watch, out).await? {
+            WatchEvent::Updated(object) => (object, false),
+            WatchEvent::Removed(object) => match shown.remove(&object.name()) {
+                Some(last) => (last, true),
+                None => continue,
+            },
+            WatchEvent::Synced if style.format.is_human_readable() => {
+                columns.flush(out)?;
+                continue;
+            }
+            WatchEvent::Synced | WatchEvent::Restarted => continue,
+        };
+
+        // Print a task one last time when it leaves the selected node.
+        let was_shown = shown.remove(&object.name()).is_some();
+        match shows(&object) {
+            // The expiry of an event is not worth a row.
+            true if object.kind() != ObjectKind::Event && !removed => {
+                drop(shown.insert(object.name(), object.clone()))
+            }
+            false if !was_shown => continue,
+            true | false => {}
+        }
+
+        let change = |encoding: Encoding| Change { object: encoding.adapt(object.json()), removed };
+        match style.format {
+            Format::Table | Format::Wide => columns.row(out, &object, removed)?,
+            Format::Data(Encoding::Json) => out.json_line(&change(Encoding::Json))?,
+            Format::Data(Encoding::Yaml) => {
+                out.line("---")?;
+                out.yaml(&change(Encoding::Yaml))?;
+            }
+            Format::Data(jsonpath) => out.data(jsonpath, &change(jsonpath))?,
+            Format::Name => {
+                let gone = if removed { " removed" } else { "" };
+                out.line(format_args!("{}{gone}", render::reference(&object, style.scope)))?;
+            }
+        }
+    }
+}
+
+/// Returns the next watch event. Without `--timeout`, waits indefinitely for unreachable
+/// schedulers.
+async fn next(
+    client: &Client,
+    watch: &mut ObjectWatch<'_>,
+    out: &mut Printer,
+) -> Result<WatchEvent<Object>, CallError> {
+    loop {
+        match watch.next().await {
+            Err(CallError::Unreachable { .. }) if client.wait_limit().is_none() => {
+                out.warning(
+                    "no scheduler is responding; the watch will resume once one is reachable",
+                );
+                watch.until_served().await;
+                out.note("reconnected to a scheduler");
+            }
+            change => return change,
+        }
+    }
+}
+
+/// The table printed by `get --watch`. The objects that exist at the start are printed together,
+/// with aligned columns. Rows printed later may widen the columns, but never narrow them.
+struct WatchTable<'a> {
+    style: PrintOptions<'a>,
+    kind: ObjectKind,
+    first: Option<Vec<Object>>,
+    widths: Vec<usize>,
+}
+
+impl<'a> WatchTable<'a> {
+    fn new(kind: ObjectKind, style: PrintOptions<'a>) -> WatchTable<'a> {
+        WatchTable { style, kind, first: Some(Vec::new()), widths: Vec::new() }
+    }
+
+    fn row(&mut self, out: &mut Printer, object: &Object, removed: bool) -> std::io::Result<()> {
+        if let Some(first) = self.first.as_mut() {
+            if !removed {
+                first.push(object.clone());
+            }
+            return Ok(());
+        }
+
+        let style = PrintOptions { now_ms: unix_ms(), ..self.style };
+        let mut cells = render::row(object, style);
+        let name_at = render::heading(self.kind, style).iter().position(|title| *title == "NAME");
+        if removed && let Some(name) = cells.get_mut(name_at.unwrap_or(0)) {
+            name.push_str(" (removed)");
+        }
+        if style.format == Format::Table {
+            cells.push(object.remark(style.now_ms));
+        }
+
+        self.widths = table::widths(&self.widths, std::iter::once(&cells));
+        out.line(table::padded(&cells, &self.widths))
+    }
+
+    fn flush(&mut self, out: &mut Printer) -> std::io::Result<()> {
+        let Some(first) = self.first.take() else { return Ok(()) };
+        let heading = render::heading(self.kind, self.style);
+        let rows: Vec<_> = first.iter().map(|object| render::row(object, self.style)).collect();
+        let titles = heading.iter().map(|title| (*title).to_owned()).collect();
+        self.widths = table::widths(&[], rows.iter().chain(std::iter::once(&titles)));
+        if !first.is_empty() {
+            return out.bytes(render::table(&first, self.style).as_bytes());
+        }
+        out.table(if self.style.headers { &heading } else { &[] }, rows)
+    }
+}

@@ -1,0 +1,80 @@
+//! Waits for tasks to reach a state.
+
+use anyhow::{Context, Result, ensure};
+use dray_api::Object as _;
+use dray_client::{Client, Selection, request_id};
+use dray_proto::v1::task_service_client::TaskServiceClient;
+use dray_proto::v1::{PauseTaskRequest, Task};
+
+use super::{WatchCache, with_timeout};
+use crate::object::status_message;
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+
+/// Pauses or unpauses a task, and waits until its node has applied the change.
+pub(crate) async fn set_paused(
+    client: &Client,
+    name: &str,
+    paused: bool,
+    out: &mut Printer,
+) -> Result<Task> {
+    let request = PauseTaskRequest {
+        name: name.into(),
+        paused: Some(paused),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    let task = client
+        .call(async |channel| TaskServiceClient::new(channel).pause_task(request.clone()).await)
+        .await?;
+
+    let judge = |_: &Task, now: Option<&Task>| {
+        let now = now.with_context(|| format!("task {name} was deleted while waiting"))?;
+        ensure!(
+            now.pause_requested == paused,
+            "task {name} has exited, or was paused or unpaused by another request"
+        );
+        Ok((now.paused == paused).then(|| now.clone()))
+    };
+
+    let mut done = with_timeout(client, "waiting for the task's node", out, async |out| {
+        wait_for_tasks(client, &[task], judge, out).await
+    })
+    .await?;
+    done.pop().context("the watch returned no task")
+}
+
+/// Watches tasks until `judge` has returned a result for each. `judge` receives a task's initial
+/// state and its current state, which is `None` once the task is deleted.
+pub(crate) async fn wait_for_tasks<T>(
+    client: &Client,
+    tasks: &[Task],
+    judge: impl Fn(&Task, Option<&Task>) -> Result<Option<T>>,
+    out: &mut Printer,
+) -> Result<Vec<T>> {
+    if tasks.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut known =
+        WatchCache::<Task>::open(client, Selection::any_of("name", tasks.iter().map(Task::name)))
+            .await?;
+    let mut waiting = Spinner::new(out);
+    let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
+
+    loop {
+        for (first, result) in tasks.iter().zip(&mut results).filter(|(_, result)| result.is_none())
+        {
+            *result = judge(first, known.objects.get(first.name()))?;
+        }
+
+        let Some(open) = results.iter().position(Option::is_none) else {
+            return Ok(results.into_iter().flatten().collect());
+        };
+        if let Some(task) = known.objects.get(tasks[open].name()) {
+            waiting.set_message(out, status_message(task));
+        }
+
+        known.changed().await?;
+    }
+}
