@@ -56,6 +56,8 @@ Examples:
   # Explain the placement of a task
   clusterctl why redis-0
 
+An object is NAME, KIND/NAME or KIND NAME. Where one task is wanted, a workload means its only task.
+
 Without --server or --socket, clusterctl uses the current context (see `clusterctl context`). The
 default context is the local cluster in $DRAY_LOCAL_DIR (/var/lib/dray/local), or else the scheduler
 service on this machine (/run/dray-scheduler/api.sock).
@@ -72,6 +74,9 @@ pub(crate) struct Cli {
     pub(crate) connection: Connection,
     #[command(subcommand)]
     pub(crate) command: Command,
+    /// The command line, which is parsed again once the namespace is known.
+    #[arg(skip)]
+    words: Vec<OsString>,
 }
 
 impl Cli {
@@ -80,12 +85,15 @@ impl Cli {
         Cli::from_words(std::env::args_os().collect()).unwrap_or_else(|error| error.exit())
     }
 
-    fn from_words(words: Vec<OsString>) -> Result<Cli, clap::Error> {
+    fn from_words(mut words: Vec<OsString>) -> Result<Cli, clap::Error> {
         let root = help::command();
-        let path = Invocation::of(&root, &words).path;
+        let invocation = Invocation::of(&root, &words);
+        names::join_kind_and_name(&invocation, &mut words);
 
+        let path = invocation.path;
         let matches = root.try_get_matches_from(&words);
-        Cli::from_arg_matches(&matches.map_err(|error| help::with_hint(error, &path))?)
+        let matches = matches.map_err(|error| help::with_hint(error, &path))?;
+        Ok(Cli { words, ..Cli::from_arg_matches(&matches)? })
     }
 
     /// Parses arguments that are separated by spaces.
@@ -236,7 +244,8 @@ pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode>
     };
 
     // The namespace is known only now, because it may come from the context.
-    dispatch(names::parse_in(connection.namespace(), std::env::args_os())?, connection, out).await
+    let command = names::parse_in(connection.namespace(), &cli.words);
+    dispatch(command.unwrap_or_else(|error| error.exit()), connection, out).await
 }
 
 async fn dispatch(

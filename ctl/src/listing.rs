@@ -54,7 +54,7 @@ pub(crate) async fn get(
         return show_all(filter, options, client, scope, out).await;
     }
 
-    let mut target = ObjectSelection::parse(words, namespace)?;
+    let mut target = ObjectSelection::find(client, words, namespace).await?;
     let filter = filter.clone().resolve_for(&mut target, namespace)?;
     show(target, &filter, options, client, scope, out).await
 }

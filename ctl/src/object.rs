@@ -43,7 +43,9 @@ use dray_model::namespace::{DEFAULT, qualify};
 use dray_proto::v1 as wire;
 pub(crate) use node::cpu;
 use serde::{Serialize, Serializer};
-pub(crate) use target::{ObjectSelection, bare_name, bare_names, known_kinds};
+pub(crate) use target::{
+    ObjectSelection, Operand, TaskOrWorkload, bare_name, known_kinds, only_task,
+};
 pub(crate) use task::{is_running, status as task_status, status_message, tasks_of};
 use tonic::{Response, Status};
 pub(crate) use user::{TOKEN_COLUMNS, token_cells, token_expiry, tokens};

@@ -4,53 +4,70 @@
 //! A name must be qualified exactly once: `db.default` becomes `db`, which a second pass would take
 //! for `db.shop`.
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches};
-use dray_model::namespace::qualify;
 
+use super::words::Invocation;
 use super::{Cli, Command};
+use crate::object::{ObjectKind, Operand};
 
-/// Resolves an argument relative to a namespace.
-type Qualifier = fn(&str, &str) -> String;
+/// Turns `KIND NAME` into `KIND/NAME` where a command's first argument names an object, so that the
+/// arguments after it keep their places.
+pub(super) fn join_kind_and_name(invocation: &Invocation<'_>, words: &mut Vec<OsString>) {
+    let first_argument = invocation.command.get_positionals().next();
+    let Some(operand) = first_argument.and_then(|arg| operand(arg, &invocation.path)) else {
+        return;
+    };
+    let Some(at) = invocation.operand else { return };
+    let [kind, name, ..] = &words[at..] else { return };
+
+    let kind = kind.to_string_lossy();
+    let name = name.to_string_lossy();
+    if operand.is_kind(&kind) && !name.starts_with('-') {
+        words[at] = format!("{kind}/{name}").into();
+        words.remove(at + 1);
+    }
+}
 
 /// Parses a command line, and qualifies the names in it.
-pub(super) fn parse_in(
-    namespace: &str,
-    words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
-) -> Result<Command, clap::Error> {
-    let matches = with_qualifiers(Cli::command(), namespace).try_get_matches_from(words)?;
-    Ok(Cli::from_arg_matches(&matches)?.command)
+pub(super) fn parse_in(namespace: &str, words: &[OsString]) -> Result<Command, clap::Error> {
+    let root = Cli::command().mut_subcommands(|command| {
+        let path = command.get_name().to_owned();
+        with_full_names(command, &path, namespace)
+    });
+
+    Ok(Cli::from_arg_matches(&root.try_get_matches_from(words)?)?.command)
 }
 
-fn with_qualifiers(command: clap::Command, namespace: &str) -> clap::Command {
-    let add = |arg: Arg| {
-        let (Some(qualifier), namespace) = (qualifier(&arg), namespace.to_owned()) else {
-            return arg;
-        };
-        arg.value_parser(move |text: &str| Ok::<_, Infallible>(qualifier(text, &namespace)))
+fn with_full_names(command: clap::Command, path: &str, namespace: &str) -> clap::Command {
+    let add_parser = |arg: Arg| {
+        let Some(operand) = operand(&arg, path) else { return arg };
+        let namespace = namespace.to_owned();
+        arg.value_parser(move |text: &str| operand.resolve(text, &namespace))
     };
-    command.mut_args(add).mut_subcommands(|command| with_qualifiers(command, namespace))
+
+    command.mut_args(add_parser).mut_subcommands(|one| with_full_names(one, path, namespace))
 }
 
-fn qualifier(arg: &Arg) -> Option<Qualifier> {
-    match arg.get_value_names()?.first()?.as_str() {
-        // A list of workloads may start with the word `workload`, so `ObjectSelection` qualifies
-        // it.
-        "WORKLOAD" if matches!(arg.get_action(), ArgAction::Append) => None,
-        "WORKLOAD" | "TASK" | "TASK|WORKLOAD" | "CHECKPOINT" => Some(qualify_after_kind),
-        "VOLUME" | "TASK/NAME" | "TASK[/NAME]" | "SECRET|CONFIG" | "NAME/KEY" => Some(qualify),
-        _ => None,
-    }
-}
+/// Returns what an argument names. `path` starts with the name of its top-level command.
+fn operand(arg: &Arg, path: &str) -> Option<Operand> {
+    let kind = match arg.get_value_names()?.first()?.as_str() {
+        "TASK" | "TASK|WORKLOAD" => return Some(Operand::Task),
+        "VOLUME" | "TASK/NAME" | "TASK[/NAME]" => return Some(Operand::Volume),
+        "NAME/KEY" => return Some(Operand::Key),
+        // `ObjectSelection` parses a list of workloads.
+        "WORKLOAD" if matches!(arg.get_action(), ArgAction::Append) => return None,
+        "WORKLOAD" => ObjectKind::Workload,
+        "NODE" => ObjectKind::Node,
+        "MIGRATION" => ObjectKind::Migration,
+        "CHECKPOINT" => ObjectKind::Checkpoint,
+        "SECRET|CONFIG" if path.starts_with("config") => ObjectKind::Config,
+        "SECRET|CONFIG" => ObjectKind::Secret,
+        _ => return None,
+    };
 
-/// Qualifies `NAME` or `KIND/NAME`.
-fn qualify_after_kind(text: &str, namespace: &str) -> String {
-    match text.split_once('/') {
-        Some((kind, name)) => format!("{kind}/{}", qualify(name, namespace)),
-        None => qualify(text, namespace),
-    }
+    Some(Operand::Object(kind))
 }
 
 #[cfg(test)]
@@ -62,7 +79,7 @@ mod tests {
                                 namespace label taint user token auth node join-token doctor";
 
     /// Placeholders of arguments that name nothing in a namespace.
-    const NOT_NAMESPACED: &str = "NODE MIGRATION IMAGE NAME[:TAG] COMMAND PORT FILE";
+    const NOT_NAMESPACED: &str = "IMAGE NAME[:TAG] COMMAND PORT FILE";
 
     /// Arguments that their command qualifies, because their meaning depends on other words. See
     /// also `tests/namespaces`.
@@ -80,7 +97,7 @@ mod tests {
             .collect();
 
         while let Some(command) = commands.pop() {
-            for arg in command.get_arguments().filter(|arg| qualifier(arg).is_none()) {
+            for arg in command.get_arguments().filter(|arg| operand(arg, "").is_none()) {
                 let placeholder =
                     arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
                 let kinds = ["WORKLOAD", "TASK", "VOLUME", "SECRET", "CONFIG", "CHECKPOINT"];
@@ -93,7 +110,7 @@ mod tests {
                     !may_be_name
                         || has(NOT_NAMESPACED, placeholder)
                         || has(QUALIFIED_BY_COMMAND, &id),
-                    "{id} ignores --namespace; give it a placeholder that `qualifier` knows"
+                    "{id} ignores --namespace; give it a placeholder that `operand` knows"
                 );
             }
 
@@ -115,12 +132,35 @@ mod tests {
             ("checkpoint export before", r#""before.shop""#),
             ("image commit box-0 tools:2", r#"name: "tools:2""#),
             ("scale workload web --replicas 1", r#"["workload", "web"]"#),
+            (
+                "exec -ic side task db-0 ls task",
+                r#"task: "task/db-0.shop", command: ["ls", "task"]"#,
+            ),
+            ("logs --tail 5 deployment web", r#"Some("deployment/web.shop")"#),
+            ("logs deploy -f", r#"Some("deploy.shop")"#),
+            ("--context x rollout undo workload web", r#"workload: "web.shop""#),
+            ("cordon node node-1 node/node-2", r#"["node-1", "node-2"]"#),
+            ("label node node-1 a=b", r#"node: "node-1", labels: ["a=b"]"#),
+            ("taint node-1 gpu", r#"node: "node-1", taints: ["gpu"]"#),
+            ("migrate web --to node/node-2", r#"to: "node-2""#),
+            ("cancel migration m-3", r#"migration: "m-3""#),
+            ("volume export volume/db-0/data", r#""db-0.shop/data""#),
+            ("secret rm secret secret/tls", r#"["secret.shop", "tls.shop"]"#),
         ] {
-            let parsed = format!(
-                "{:?}",
-                parse_in("shop", ["dray"].into_iter().chain(line.split(' '))).unwrap()
-            );
+            let parsed = format!("{:?}", parse(line).unwrap());
             assert!(parsed.contains(expected), "{line}: {parsed}");
         }
+    }
+
+    #[test]
+    fn name_of_another_kind_is_refused() {
+        for line in ["exec node/node-1 ls", "drain task/web-0", "secret rm config/site"] {
+            let error = parse(line).unwrap_err();
+            assert!(error.to_string().contains("is not a"), "{line}: {error}");
+        }
+    }
+
+    fn parse(line: &str) -> Result<Command, clap::Error> {
+        parse_in("shop", &Cli::parse_line(line)?.words)
     }
 }

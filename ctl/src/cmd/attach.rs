@@ -73,7 +73,7 @@ pub(crate) async fn run(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let wanted = args.container.reference()?;
+    let wanted = args.container.resolve(client).await?;
     let session = Session::open(client, &wanted).await?;
     let sends = session.attached.stdin && !args.no_stdin;
     let is_raw = sends && session.attached.tty && std::io::stdin().is_terminal();

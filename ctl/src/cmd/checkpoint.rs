@@ -17,7 +17,7 @@ use super::style;
 use crate::deletion::{self, DeleteOptions};
 use crate::error::UsageError;
 use crate::listing;
-use crate::object::{Object, ObjectKind, ObjectSelection, bare_name, bare_names};
+use crate::object::{Object, ObjectKind, ObjectSelection, bare_name};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, wait_until_restored, with_timeout};
@@ -153,10 +153,9 @@ pub(crate) async fn run(
             return listing::list(ObjectKind::Checkpoint, options, client, namespace, out).await;
         }
         Command::Restore { name, as_workload, allow_file_renumbering, wait, dry_run } => {
-            let name = bare_name(ObjectKind::Checkpoint, name)?;
             let request = RestoreCheckpointRequest {
-                as_workload: name_beside(&name, ObjectKind::Workload, as_workload)?,
-                name,
+                as_workload: name_beside(name, ObjectKind::Workload, as_workload)?,
+                name: name.clone(),
                 allow_file_renumbering: *allow_file_renumbering,
                 request_id: request_id(),
                 validate_only: *dry_run,
@@ -171,14 +170,13 @@ pub(crate) async fn run(
             }
         }
         Command::Delete { names, dry_run } => {
-            let names = bare_names(ObjectKind::Checkpoint, names)?;
-            let checkpoints = ObjectSelection { kind: ObjectKind::Checkpoint, names };
+            let checkpoints =
+                ObjectSelection { kind: ObjectKind::Checkpoint, names: names.clone() };
             let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
             return Ok(deletion::delete_objects(client, &checkpoints, how, out).await?.1);
         }
         Command::Export { name, output } => {
-            let name = bare_name(ObjectKind::Checkpoint, name)?;
-            return file::export(client, &name, output.as_deref(), out).await;
+            return file::export(client, name, output.as_deref(), out).await;
         }
         Command::Import { file, name, output } => {
             file::import(client, file, name.as_deref(), namespace, *output, out).await?;

@@ -6,7 +6,6 @@ use dray_client::{Client, request_id};
 use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::{CordonNodeRequest, UncordonNodeRequest};
 
-use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 
@@ -54,7 +53,7 @@ pub(crate) async fn cordon(
 ) -> anyhow::Result<ExitCode> {
     for node in &args.nodes {
         let request = CordonNodeRequest {
-            name: bare_name(ObjectKind::Node, node)?,
+            name: node.clone(),
             request_id: request_id(),
             validate_only: args.dry_run,
             ..Default::default()
@@ -80,7 +79,7 @@ pub(crate) async fn uncordon(
 ) -> anyhow::Result<ExitCode> {
     for node in &args.nodes {
         let request = UncordonNodeRequest {
-            name: bare_name(ObjectKind::Node, node)?,
+            name: node.clone(),
             request_id: request_id(),
             validate_only: args.dry_run,
             ..Default::default()

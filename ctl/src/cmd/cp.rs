@@ -9,7 +9,6 @@ use anyhow::Context;
 use bytes::Bytes;
 use dray_archive::{Destination, pack, top_name, unpack};
 use dray_client::{CallError, Channel, Client, Kind};
-use dray_model::namespace::qualify;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::copy_in_request::Message;
 use dray_proto::v1::copy_out_response::Message as ResponseMessage;
@@ -22,10 +21,11 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::EXIT_INTERRUPTED;
 use crate::error::{UsageError, bail_usage};
+use crate::object::{Operand, TaskOrWorkload};
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::output::progress::TransferProgress;
-use crate::stream::container::{ContainerRef, containers, next, reference};
+use crate::stream::container::{ContainerRef, containers, next};
 use crate::wait::unless_interrupted;
 
 /// Maximum number of archive bytes per gRPC message.
@@ -79,12 +79,18 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let warnings =
-        match (args.remote(&args.source, namespace)?, args.remote(&args.destination, namespace)?) {
-            (Some(from), None) => download(args.clone(), from, client, out).await,
-            (None, Some(to)) => unless_interrupted(upload(args.clone(), to, client, out)).await,
-            _ => bail_usage!("exactly one of source and destination must be TASK:PATH"),
-        };
+    let container = args.container.as_deref();
+    let warnings = match (remote(&args.source, namespace)?, remote(&args.destination, namespace)?) {
+        (Some((task, path)), None) => {
+            let from = ContainerRef::resolve(client, &task, container).await?;
+            download(args.clone(), (from, path), client, out).await
+        }
+        (None, Some((task, path))) => {
+            let to = ContainerRef::resolve(client, &task, container).await?;
+            unless_interrupted(upload(args.clone(), (to, path), client, out)).await
+        }
+        _ => bail_usage!("exactly one of source and destination must be TASK:PATH"),
+    };
 
     let Some(warnings) = warnings
         .with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
@@ -100,21 +106,20 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-impl Args {
-    /// Parses `TASK:PATH`. Returns `None` for a local path.
-    fn remote(&self, text: &str, namespace: &str) -> Result<Option<ContainerPath>, UsageError> {
-        match text.split_once(':').filter(|(task, _)| !task.is_empty() && !task.contains('/')) {
-            None => Ok(None),
-            Some((task, "")) => {
-                bail_usage!("missing path after the colon (for example, {task}:/tmp)")
-            }
-            Some((task, path)) => Ok(Some((
-                reference(&qualify(task, namespace), self.container.as_deref())?,
-                path.to_owned(),
-            ))),
-        }
+/// Splits `TASK:PATH` into the task's full name and the path. Returns `None` for a local path.
+fn remote(text: &str, namespace: &str) -> Result<Option<(String, String)>, UsageError> {
+    let Some((task, path)) = text.split_once(':') else { return Ok(None) };
+    if task.is_empty() || TaskOrWorkload::parse(task).is_err() {
+        return Ok(None);
+    }
+    if path.is_empty() {
+        bail_usage!("missing path after the colon (for example, {task}:/tmp)");
     }
 
+    Ok(Some((Operand::Task.resolve(task, namespace)?, path.to_owned())))
+}
+
+impl Args {
     /// Unpacks a tar archive from a container at the local destination, or writes it to stdout.
     /// Returns the files that were skipped (devices and named pipes).
     fn store(&self, mut archive: impl Read, name: &str) -> io::Result<Vec<PathBuf>> {
@@ -249,5 +254,24 @@ impl Write for ChunkWriter {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::remote;
+
+    #[test]
+    fn colon_after_a_directory_is_part_of_a_local_path() {
+        for (text, task) in [
+            ("web-0:/etc", Some("web-0.shop")),
+            ("deploy/web:/etc", Some("deploy/web.shop")),
+            ("./task/a:b", None),
+            ("site/a:b", None),
+            ("/a:b", None),
+        ] {
+            let found = remote(text, "shop").unwrap().map(|(task, _)| task);
+            assert_eq!(found.as_deref(), task, "{text}");
+        }
     }
 }

@@ -13,7 +13,7 @@ use crate::{connections, render};
 const EXAMPLES: &str = "\
 Examples:
   # Show a task's status, IP address and last exit, or why it is not running
-  clusterctl describe task redis-0
+  clusterctl describe redis-0
 
   # Show a workload's spec and tasks
   clusterctl describe workload redis
@@ -25,13 +25,15 @@ Examples:
   clusterctl describe migration m-3
 
   # Show a checkpoint's task, size and nodes
-  clusterctl describe checkpoint redis-0-7";
+  clusterctl describe checkpoint redis-0-7
+
+Without a kind, NAME is tried as a task, workload, node, migration, volume and checkpoint.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Object kind and names, as `task redis-0` or `task/redis-0`
-    #[arg(required = true, value_name = "KIND NAME")]
+    /// Objects, as `redis-0`, `task redis-0` or `task/redis-0`
+    #[arg(required = true, value_name = "[KIND] NAME")]
     target: Vec<String>,
 }
 
@@ -42,7 +44,7 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let target = ObjectSelection::parse_named(&args.target, namespace)?;
+    let target = ObjectSelection::find(client, &args.target, namespace).await?.require_names()?;
     describe_objects(client, target.kind, &target.names, out).await?;
     Ok(ExitCode::SUCCESS)
 }

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use dray_client::Client;
 
 use crate::drain::{self, DrainOptions};
-use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 
 const EXAMPLES: &str = "\
@@ -50,5 +49,5 @@ pub(crate) async fn run(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    drain::run(&bare_name(ObjectKind::Node, &args.node)?, &args.options, client, out).await
+    drain::run(&args.node, &args.options, client, out).await
 }

@@ -7,7 +7,7 @@ use dray_proto::v1::ExecStart;
 
 use crate::env_var::parse_env_var;
 use crate::error::bail_usage;
-use crate::object::{ObjectKind, bare_name};
+use crate::object::only_task;
 use crate::output::Printer;
 use crate::stream::exec;
 
@@ -52,7 +52,7 @@ pub(crate) struct Args {
     /// Working directory inside the container (default: the container's working directory)
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// Task name
+    /// Task, or a workload with one task
     #[arg(value_name = "TASK")]
     task: String,
     /// Command to run, with its arguments
@@ -72,7 +72,7 @@ pub(crate) async fn run(
 
     let env = args.env.iter().map(|variable| format!("{}={}", variable.name, variable.value));
     let start = ExecStart {
-        task: bare_name(ObjectKind::Task, &args.task)?,
+        task: only_task(client, &args.task).await?,
         container: args.container.clone().unwrap_or_default(),
         command: args.command.clone(),
         user: args.user.clone().unwrap_or_default(),

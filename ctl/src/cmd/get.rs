@@ -45,7 +45,7 @@ Object kinds and their short names: ";
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("{EXAMPLES}{}. `all`, and kubectl's `pods`, `deployments`, `configmaps` and `pvc` work too.", known_kinds()))]
 pub(crate) struct Args {
-    /// Object kind and optional names, as `tasks`, `task redis-0` or `task/redis-0`
+    /// Objects, as `tasks`, `redis-0`, `task redis-0` or `task/redis-0`
     #[arg(required = true, value_name = "KIND [NAME]")]
     target: Vec<String>,
     #[command(flatten)]

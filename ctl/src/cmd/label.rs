@@ -7,7 +7,6 @@ use dray_proto::v1::LabelNodeRequest;
 use dray_proto::v1::node_service_client::NodeServiceClient;
 
 use crate::error::bail_usage;
-use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 
@@ -20,14 +19,12 @@ Examples:
   clusterctl label node node-1 disk-
 
 Labels set or removed with this command override the node's node-agent.toml. The balancer migrates
-tasks whose placement constraints the node no longer satisfies.";
+tasks whose placement constraints the node no longer satisfies. To label a workload, edit its
+manifest.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Object kind. To label a workload, edit its manifest
-    #[arg(value_parser = ["node"])]
-    kind: String,
     /// Node name
     node: String,
     /// KEY=VALUE to set a label, or KEY- to remove it
@@ -45,7 +42,7 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let mut request = LabelNodeRequest {
-        name: bare_name(ObjectKind::Node, &args.node)?,
+        name: args.node.clone(),
         request_id: request_id(),
         validate_only: args.dry_run,
         ..Default::default()
@@ -64,7 +61,7 @@ pub(crate) async fn run(
     client
         .call(async |channel| NodeServiceClient::new(channel).label_node(request.clone()).await)
         .await?;
-    out.line(format_args!("{}/{} labeled{}", args.kind, request.name, dry_suffix(args.dry_run)))?;
+    out.line(format_args!("node/{} labeled{}", request.name, dry_suffix(args.dry_run)))?;
 
     Ok(ExitCode::SUCCESS)
 }

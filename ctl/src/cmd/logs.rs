@@ -4,11 +4,10 @@ use std::process::ExitCode;
 
 use dray_api::Object as _;
 use dray_client::Client;
-use dray_model::ids::TaskId;
-use dray_proto::v1::{Task, Workload};
+use dray_proto::v1::Task;
 
 use crate::error::bail_usage;
-use crate::object::{ObjectKind, bare_name, tasks_of};
+use crate::object::{ObjectKind, TaskOrWorkload};
 use crate::output::{Printer, Scope};
 use crate::stream::logs::{self, LogOptions};
 
@@ -46,7 +45,7 @@ the command starts are followed. A partial line may not appear until it is compl
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Task or workload name
-    #[arg(value_name = "TASK", required_unless_present = "selector")]
+    #[arg(value_name = "TASK|WORKLOAD", required_unless_present = "selector")]
     task: Option<String>,
     /// Label selector: a comma-separated list of key=value, key!=value, key or !key
     #[arg(short = 'l', long, value_name = "LABELS", conflicts_with = "task")]
@@ -72,7 +71,7 @@ pub(crate) async fn run(
 
     let selector = args.selector.as_deref().unwrap_or_default();
     let tasks = match &args.task {
-        Some(name) => tasks_named(client, &bare_name(ObjectKind::Task, name)?).await?,
+        Some(name) => TaskOrWorkload::parse(name)?.tasks(client).await?,
         None => tasks_by_selector(client, selector, args.scope.or(namespace)).await?,
     };
 
@@ -94,22 +93,4 @@ async fn tasks_by_selector(
         bail_usage!("no tasks match the selector {selector}");
     }
     Ok(tasks.iter().map(|task| task.name().into()).collect())
-}
-
-/// Resolves a name to a single task, or to all tasks of a workload.
-async fn tasks_named(client: &Client, name: &str) -> anyhow::Result<Vec<String>> {
-    if name.parse::<TaskId>().is_ok() {
-        return Ok(vec![name.to_owned()]);
-    }
-
-    // Fails with "not found" if the workload doesn't exist.
-    client.get::<Workload>(name).await?;
-    let theirs = tasks_of(client, name).await?;
-    anyhow::ensure!(
-        !theirs.is_empty(),
-        "workload/{name} has no tasks; run `clusterctl rollout history {name}` to see why the \
-         last one failed"
-    );
-
-    Ok(theirs.iter().map(|task| task.name().into()).collect())
 }

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::{EXIT_INTERRUPTED, style};
 use crate::error::bail_usage;
-use crate::object::{Object, ObjectKind, bare_name, bare_names};
+use crate::object::{Object, ObjectKind, only_task};
 use crate::output::migration::format_route;
 use crate::output::{Format, Printer};
 use crate::wait::{self, WaitFlags};
@@ -245,18 +245,18 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let target = bare_name(ObjectKind::Node, &args.to)?;
-    let tasks = tasks(args, &target, client, namespace).await?;
+    let target = &args.to;
+    let tasks = tasks(args, target, client, namespace).await?;
     if tasks.is_empty() {
         out.note(format_args!("all selected tasks are already running on {target}"));
         return show(args, Vec::new(), out);
     }
 
     if args.dry_run {
-        return dry_run::run(args, &tasks, &target, client, out).await;
+        return dry_run::run(args, &tasks, target, client, out).await;
     }
 
-    let started = start::start_migrations(args, &tasks, &target, client).await?;
+    let started = start::start_migrations(args, &tasks, target, client).await?;
     started.warn(out);
     let all_started = started.refused.is_empty();
     let ended = follow_or_show(args, started.migrations, client, out).await?;
@@ -326,7 +326,11 @@ async fn tasks(
     namespace: &str,
 ) -> anyhow::Result<Vec<String>> {
     let Some(selector) = &args.selector else {
-        return Ok(bare_names(ObjectKind::Task, &args.tasks)?);
+        let mut tasks = Vec::new();
+        for name in &args.tasks {
+            tasks.push(only_task(client, name).await?);
+        }
+        return Ok(tasks);
     };
 
     let selection = ObjectKind::Task.selection(selector, args.scope.or(namespace));
@@ -350,7 +354,7 @@ pub(crate) async fn cancel(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let request = CancelMigrationRequest {
-        name: bare_name(ObjectKind::Migration, &args.migration)?,
+        name: args.migration.clone(),
         request_id: request_id(),
         ..Default::default()
     };

@@ -12,7 +12,6 @@ use dray_proto::v1::trust_service_client::TrustServiceClient;
 use dray_proto::v1::{ApproveNodeRequest, MarkNodeOffRequest, RevokeNodeRequest};
 
 use crate::connection::Connection;
-use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::wait::resumable;
@@ -95,8 +94,7 @@ pub(crate) async fn run(
         Command::Remove(args) => {
             return resumable(async |out| remove::run(args, connection, out).await, out).await;
         }
-        Command::Approve { node, claims, yes } => {
-            let name = bare_name(ObjectKind::Node, node)?;
+        Command::Approve { node: name, claims, yes } => {
             let claims = claims.clone().unwrap_or_default();
             let validate_only = claims.is_empty() && !yes;
             let request = ApproveNodeRequest { name: name.clone(), claims, validate_only };
@@ -114,15 +112,13 @@ pub(crate) async fn run(
             }
         }
         Command::Off { nodes } => {
-            for node in nodes {
-                let name = bare_name(ObjectKind::Node, node)?;
-                mark_off(&connection.client()?, &name).await?;
+            for name in nodes {
+                mark_off(&connection.client()?, name).await?;
                 out.line(format_args!("node/{name} declared off"))?;
             }
         }
-        Command::Revoke { node } => {
-            let name = bare_name(ObjectKind::Node, node)?;
-            revoke(&connection.client()?, &name).await?;
+        Command::Revoke { node: name } => {
+            revoke(&connection.client()?, name).await?;
             out.line(format_args!("node/{name} revoked"))?;
         }
     }

@@ -6,7 +6,7 @@ use dray_api::Object as _;
 use dray_client::Client;
 
 use super::style;
-use crate::object::{Object, ObjectKind, bare_name};
+use crate::object::{Object, only_task};
 use crate::output::{Format, Printer};
 use crate::wait::set_paused;
 
@@ -40,7 +40,7 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let mut tasks = Vec::new();
     for name in &args.tasks {
-        let task = set_paused(client, &bare_name(ObjectKind::Task, name)?, paused, out).await?;
+        let task = set_paused(client, &only_task(client, name).await?, paused, out).await?;
         if args.output.is_human_readable() {
             out.line(format_args!(
                 "task/{} {}",

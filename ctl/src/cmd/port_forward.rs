@@ -7,13 +7,11 @@ use std::str::FromStr;
 
 use anyhow::Context as _;
 use dray_client::Client;
-use dray_model::namespace;
 use tokio::net::TcpListener;
 use tokio::task::{LocalSet, spawn_local};
 use tonic::Code;
 
-use crate::error::bail_usage;
-use crate::object::{self, ObjectKind, ObjectSelection};
+use crate::object::{self, ObjectKind, TaskOrWorkload};
 use crate::output::Printer;
 use crate::stream::forward::Tunnel;
 
@@ -66,27 +64,13 @@ impl FromStr for PortMapping {
     }
 }
 
-/// Strips the optional `task/` or `workload/` prefix from the argument of `port-forward`, returning
-/// the task or workload name. That is a full name already.
-fn target_name(target: &str) -> anyhow::Result<String> {
-    let ObjectSelection { kind, names } = ObjectSelection::parse_with_default_kind(
-        ObjectKind::Workload,
-        &[target.to_owned()],
-        namespace::DEFAULT,
-    )?;
-    match (kind, names.into_iter().next()) {
-        (ObjectKind::Workload | ObjectKind::Task, Some(name)) => Ok(name),
-        _ => bail_usage!("invalid target {target:?}: must be a task or workload"),
-    }
-}
-
 /// Runs `clusterctl port-forward` until Ctrl-C.
 pub(crate) async fn run(
     args: &Args,
     client: Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let to = target_name(&args.target)?;
+    let to = TaskOrWorkload::parse(&args.target)?.name().to_owned();
     let client = Rc::new(client);
     check_target_exists(&client, &to).await?;
 

@@ -13,7 +13,7 @@ use dray_proto::v1::{
     PauseRolloutRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload, WorkloadStatus,
 };
 
-use crate::object::{ObjectKind, bare_name, is_job, runs, workload_status};
+use crate::object::{is_job, runs, workload_status};
 use crate::output::Printer;
 use crate::output::text::{age, dry_suffix};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
@@ -113,10 +113,10 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { workload } => {
-            let found = find(client, workload).await?;
+            let found = client.get(workload).await?;
             wait_until_ready(client, vec![WaitGoal::last_applied(&found)], out).await?;
         }
-        Command::History { workload } => history(&find(client, workload).await?, out)?,
+        Command::History { workload } => history(&client.get(workload).await?, out)?,
         Command::Undo(args) => undo(args, client, out).await?,
         Command::Pause { workload } => set_paused(workload, true, client, out).await?,
         Command::Resume { workload } => set_paused(workload, false, client, out).await?,
@@ -125,13 +125,9 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn find(client: &Client, arg: &str) -> anyhow::Result<Workload> {
-    Ok(client.get(&bare_name(ObjectKind::Workload, arg)?).await?)
-}
-
 async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let request = UndoWorkloadRequest {
-        name: bare_name(ObjectKind::Workload, &args.workload)?,
+        name: args.workload.clone(),
         to: args.to.unwrap_or_default(),
         etag: String::new(),
         request_id: request_id(),
@@ -158,14 +154,13 @@ async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Re
 }
 
 async fn set_paused(
-    arg: &str,
+    name: &str,
     paused: bool,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let name = bare_name(ObjectKind::Workload, arg)?;
     let request = PauseRolloutRequest {
-        name: name.clone(),
+        name: name.into(),
         paused: Some(paused),
         request_id: request_id(),
         ..Default::default()

@@ -7,7 +7,6 @@ use dray_client::{Client, request_id};
 use dray_proto::v1::TaintNodeRequest;
 use dray_proto::v1::node_service_client::NodeServiceClient;
 
-use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 
@@ -26,9 +25,6 @@ tolerate it to other nodes. Tasks are never evicted: one that cannot be migrated
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Object kind
-    #[arg(value_parser = ["node", "nodes"])]
-    kind: String,
     /// Node name
     node: String,
     /// NAME to add a taint, or NAME- to remove it
@@ -46,7 +42,7 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let mut request = TaintNodeRequest {
-        name: bare_name(ObjectKind::Node, &args.node)?,
+        name: args.node.clone(),
         request_id: request_id(),
         validate_only: args.dry_run,
         ..Default::default()

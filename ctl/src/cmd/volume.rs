@@ -12,6 +12,7 @@ use dray_client::{Client, request_id};
 use dray_proto::v1::FailoverVolumesRequest;
 use dray_proto::v1::volume_service_client::VolumeServiceClient;
 
+use crate::object::only_task;
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 use crate::volume::{attach, move_to};
@@ -179,7 +180,7 @@ async fn failover(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let request = FailoverVolumesRequest {
-        task: task.to_owned(),
+        task: only_task(client, task).await?,
         request_id: request_id(),
         validate_only: dry_run,
     };

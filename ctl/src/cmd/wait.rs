@@ -9,7 +9,7 @@ use dray_client::Client;
 use dray_proto::v1::{Task, TaskPhase};
 use serde_json::json;
 
-use crate::object::{ObjectKind, bare_name};
+use crate::object::{TaskOrWorkload, only_task, tasks_of};
 use crate::output::Printer;
 use crate::stream::container::ReportFormat;
 use crate::wait::{wait_for_tasks, with_timeout};
@@ -57,10 +57,15 @@ enum Condition {
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Result<ExitCode> {
     let mut tasks = Vec::new();
     for name in &args.tasks {
-        let name = bare_name(ObjectKind::Task, name)?;
-        match args.condition {
-            Condition::Delete => tasks.extend(client.find::<Task>(&name).await?),
-            Condition::Exit | Condition::Ready => tasks.push(client.get(&name).await?),
+        if args.condition != Condition::Delete {
+            tasks.push(client.get(&only_task(client, name).await?).await?);
+            continue;
+        }
+
+        // What doesn't exist has been deleted.
+        match TaskOrWorkload::parse(name)? {
+            TaskOrWorkload::Task(name) => tasks.extend(client.find::<Task>(&name).await?),
+            TaskOrWorkload::Workload(name) => tasks.extend(tasks_of(client, &name).await?),
         }
     }
 

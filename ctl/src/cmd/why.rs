@@ -10,7 +10,7 @@ use dray_proto::v1::balancer_service_client::BalancerServiceClient;
 use dray_proto::v1::explain_request::Subject;
 
 use crate::error::bail_usage;
-use crate::object::{self, ObjectKind, ObjectSelection};
+use crate::object::{self, ObjectKind, ObjectSelection, only_task};
 use crate::output::{Printer, describe};
 use crate::stream::container::ReportFormat;
 
@@ -56,7 +56,14 @@ pub(crate) async fn run(
                 let word = args.subject.join("/");
                 let is_node = !word.contains('/')
                     && object::get(client, ObjectKind::Node, &word).await.is_ok();
-                if is_node { Subject::Node(word) } else { Subject::Task(names.concat()) }
+                if is_node {
+                    Subject::Node(word)
+                } else {
+                    Subject::Task(only_task(client, &names[0]).await?)
+                }
+            }
+            ObjectSelection { kind: ObjectKind::Workload, names } if names.len() == 1 => {
+                Subject::Task(only_task(client, &format!("workload/{}", names[0])).await?)
             }
             ObjectSelection { .. } => {
                 bail_usage!("exactly one task or node is required");

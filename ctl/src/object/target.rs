@@ -1,7 +1,18 @@
-//! Parses the command-line arguments that select API objects by kind and name, such as
-//! `task/redis-0`.
+//! The grammar for naming objects on the command line.
+//!
+//! An object is `NAME`, `KIND/NAME` or `KIND NAME`, and a name is relative to the current
+//! namespace. Where a command wants one task, a workload stands for its only task. There, a bare
+//! name is a task's if it ends in a number, as `web-0` does.
 
-use super::ObjectKind;
+use anyhow::{bail, ensure};
+use dray_api::Object as _;
+use dray_client::Client;
+use dray_model::ids::TaskId;
+use dray_model::namespace::qualify;
+use dray_proto::v1::Workload;
+use tonic::Code;
+
+use super::{ObjectKind, tasks_of};
 use crate::error::{UsageError, bail_usage};
 
 /// Kubernetes resource names that are accepted as aliases of Dray's object kinds.
@@ -28,6 +39,19 @@ const KUBERNETES_HINTS: [(&str, &str); 3] = [
         "a quota is part of a namespace; see `get namespaces`",
     ),
 ];
+
+/// The kinds that `get` and `describe` try for a bare name, in this order.
+const SEARCHED_KINDS: [ObjectKind; 6] = [
+    ObjectKind::Task,
+    ObjectKind::Workload,
+    ObjectKind::Node,
+    ObjectKind::Migration,
+    ObjectKind::Volume,
+    ObjectKind::Checkpoint,
+];
+
+/// How many of a workload's tasks an error lists: about a line of names.
+const TASKS_LISTED_MAX: usize = 8;
 
 /// Finds the row of a table whose space-separated names include `word`, ignoring case.
 fn lookup<T: Copy>(table: &[(&str, T)], word: &str) -> Option<T> {
@@ -116,23 +140,168 @@ impl ObjectSelection {
             .first()
             .is_some_and(|first| first.contains('/') || is_kind(first) || is_foreign_kind(first));
         if has_kind {
-            ObjectSelection::parse_named(args, namespace)
+            ObjectSelection::parse(args, namespace)?.require_names()
         } else {
             Ok(ObjectSelection::in_namespace(kind, args, namespace))
         }
     }
 
-    /// Like [`ObjectSelection::parse`], but requires at least one name.
-    pub(crate) fn parse_named(
+    /// Like [`ObjectSelection::parse`], but also accepts bare names. The cluster says which kind of
+    /// object has the first of them.
+    ///
+    /// # Errors
+    /// Fails if the first word is neither a kind nor an object's name.
+    pub(crate) async fn find(
+        client: &Client,
         args: &[String],
         namespace: &str,
-    ) -> Result<ObjectSelection, UsageError> {
-        let target = ObjectSelection::parse(args, namespace)?;
-        if target.names.is_empty() {
-            bail_usage!("{0} name is required: `{0} NAME`", target.kind.singular());
+    ) -> anyhow::Result<ObjectSelection> {
+        let Some(name) = args.first().filter(|first| !starts_with_kind(first)) else {
+            return Ok(ObjectSelection::parse(args, namespace)?);
+        };
+
+        for kind in SEARCHED_KINDS {
+            let Err(error) = super::get(client, kind, &kind.qualify(name, namespace)).await else {
+                return Ok(ObjectSelection::in_namespace(kind, args, namespace));
+            };
+
+            let is_other_kind = matches!(
+                error.code(),
+                Some(Code::NotFound | Code::InvalidArgument | Code::PermissionDenied)
+            );
+            if !is_other_kind {
+                return Err(error.into());
+            }
         }
-        Ok(target)
+
+        bail_usage!(
+            "no object named {name:?} found, and it is no resource type; valid types: {}",
+            known_kinds()
+        )
     }
+
+    /// Refuses a selection that has only a kind.
+    pub(crate) fn require_names(self) -> Result<ObjectSelection, UsageError> {
+        if self.names.is_empty() {
+            bail_usage!("{0} name is required: `{0} NAME`", self.kind.singular());
+        }
+        Ok(self)
+    }
+}
+
+/// Whether a word is `KIND` or `KIND/NAME`, with a kind of Dray or of Kubernetes.
+fn starts_with_kind(word: &str) -> bool {
+    let head = word.split_once('/').map_or(word, |(head, _)| head);
+    head.parse::<ObjectKind>().is_ok() || lookup(&KUBERNETES_HINTS, head).is_some()
+}
+
+/// What an argument names, if its command knows that in advance.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Operand {
+    Object(ObjectKind),
+    /// A [`TaskOrWorkload`].
+    Task,
+    /// `TASK/NAME`, or a task for all its volumes.
+    Volume,
+    /// `NAME/KEY` of a secret or config.
+    Key,
+}
+
+impl Operand {
+    /// Returns the full name for an argument. Only a [`TaskOrWorkload`] keeps its `KIND/`.
+    pub(crate) fn resolve(self, text: &str, namespace: &str) -> Result<String, UsageError> {
+        match (self, text.split_once('/')) {
+            (Operand::Object(kind), _) => Ok(kind.qualify(&bare_name(kind, text)?, namespace)),
+            (Operand::Task, Some((kind, name))) => {
+                TaskOrWorkload::parse(text)?;
+                Ok(format!("{kind}/{}", qualify(name, namespace)))
+            }
+            (Operand::Volume, Some((kind, name)))
+                if matches!(kind.parse(), Ok(ObjectKind::Volume | ObjectKind::Task)) =>
+            {
+                Ok(qualify(name, namespace))
+            }
+            (Operand::Task | Operand::Volume | Operand::Key, _) => Ok(qualify(text, namespace)),
+        }
+    }
+
+    /// Whether `word` is the first half of `KIND NAME` for this argument.
+    pub(crate) fn is_kind(self, word: &str) -> bool {
+        match (self, word.parse::<ObjectKind>()) {
+            (Operand::Task, Ok(kind)) => matches!(kind, ObjectKind::Task | ObjectKind::Workload),
+            // Their commands start with the kind, so `secret rm secret tls` names two secrets.
+            (
+                Operand::Object(ObjectKind::Secret | ObjectKind::Config | ObjectKind::Checkpoint),
+                _,
+            ) => false,
+            (Operand::Object(wanted), Ok(kind)) => kind == wanted,
+            _ => false,
+        }
+    }
+}
+
+/// An argument that names a task, or the tasks of a workload. Both have full names.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum TaskOrWorkload {
+    Task(String),
+    Workload(String),
+}
+
+impl TaskOrWorkload {
+    pub(crate) fn parse(text: &str) -> Result<TaskOrWorkload, UsageError> {
+        let (kind, name) = match text.split_once('/') {
+            Some((kind, name)) => (kind.parse()?, name),
+            None if text.parse::<TaskId>().is_ok() => (ObjectKind::Task, text),
+            None => (ObjectKind::Workload, text),
+        };
+
+        match kind {
+            ObjectKind::Task => Ok(TaskOrWorkload::Task(name.into())),
+            ObjectKind::Workload => Ok(TaskOrWorkload::Workload(name.into())),
+            _ => bail_usage!("{text:?} is not a task or workload"),
+        }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        let (TaskOrWorkload::Task(name) | TaskOrWorkload::Workload(name)) = self;
+        name
+    }
+
+    /// Returns the task's name, or the names of the workload's tasks.
+    ///
+    /// # Errors
+    /// Fails if the workload doesn't exist, or has no tasks.
+    pub(crate) async fn tasks(&self, client: &Client) -> anyhow::Result<Vec<String>> {
+        let TaskOrWorkload::Workload(name) = self else {
+            return Ok(vec![self.name().to_owned()]);
+        };
+
+        client.get::<Workload>(name).await?;
+        let tasks = tasks_of(client, name).await?;
+        ensure!(
+            !tasks.is_empty(),
+            "workload/{name} has no tasks; run `clusterctl rollout history {name}` to see why the \
+             last one failed"
+        );
+
+        Ok(tasks.iter().map(|task| task.name().into()).collect())
+    }
+}
+
+/// Returns the name of the task that a [`TaskOrWorkload`] stands for.
+///
+/// # Errors
+/// Fails for a workload that doesn't have exactly one task.
+pub(crate) async fn only_task(client: &Client, text: &str) -> anyhow::Result<String> {
+    let named = TaskOrWorkload::parse(text)?;
+    let tasks = named.tasks(client).await?;
+    if let [task] = &tasks[..] {
+        return Ok(task.clone());
+    }
+
+    let listed = tasks[..tasks.len().min(TASKS_LISTED_MAX)].join(", ");
+    let more = if tasks.len() > TASKS_LISTED_MAX { ", ..." } else { "" };
+    bail!("workload/{} has {} tasks; name one of them: {listed}{more}", named.name(), tasks.len())
 }
 
 /// Returns the bare name from `NAME` or `KIND/NAME`, checking that the prefix matches `kind`.
@@ -142,11 +311,6 @@ pub(crate) fn bare_name(kind: ObjectKind, text: &str) -> Result<String, UsageErr
         Some((prefix, name)) if prefix.parse::<ObjectKind>()? == kind => Ok(name.to_owned()),
         Some(_) => Err(UsageError(format!("{text:?} is not a {}", kind.singular()))),
     }
-}
-
-/// Applies [`bare_name`] to each argument.
-pub(crate) fn bare_names(kind: ObjectKind, args: &[String]) -> Result<Vec<String>, UsageError> {
-    args.iter().map(|arg| bare_name(kind, arg)).collect()
 }
 
 /// Lists all API object kinds with their short names: `workloads (wl), tasks (t), ...`.
@@ -253,6 +417,22 @@ mod tests {
         assert_eq!(bare_name(ObjectKind::Task, "task/redis-0").unwrap(), "redis-0");
         assert_eq!(bare_name(ObjectKind::Task, "redis-0").unwrap(), "redis-0");
         assert!(bare_name(ObjectKind::Task, "node/node-1").is_err());
+    }
+
+    #[test]
+    fn bare_name_is_a_task_if_it_ends_in_a_number() {
+        let task = |name: &str| Some(TaskOrWorkload::Task(name.into()));
+        let workload = |name: &str| Some(TaskOrWorkload::Workload(name.into()));
+
+        for (text, expected) in [
+            ("web-0.shop", task("web-0.shop")),
+            ("pod/web-0", task("web-0")),
+            ("web", workload("web")),
+            ("deploy/redis-7", workload("redis-7")),
+            ("node/node-1", None),
+        ] {
+            assert_eq!(TaskOrWorkload::parse(text).ok(), expected, "{text}");
+        }
     }
 
     #[test]

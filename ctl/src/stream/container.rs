@@ -10,8 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
-use crate::error::UsageError;
-use crate::object::{ObjectKind, bare_name};
+use crate::object::only_task;
 
 /// Capacity of the request channel of a bidirectional stream, in messages.
 const REQUEST_QUEUE_CAPACITY: usize = 16;
@@ -27,7 +26,7 @@ pub(crate) struct ContainerRef {
 /// Arguments that select one container of a task.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ContainerArgs {
-    /// Task name
+    /// Task, or a workload with one task
     #[arg(value_name = "TASK")]
     task: String,
     /// Container name, for multi-container tasks
@@ -35,9 +34,21 @@ pub(crate) struct ContainerArgs {
     container: Option<String>,
 }
 
+impl ContainerRef {
+    /// Finds the task that an argument stands for, as [`only_task`] does.
+    pub(crate) async fn resolve(
+        client: &Client,
+        task: &str,
+        container: Option<&str>,
+    ) -> anyhow::Result<ContainerRef> {
+        let container = container.unwrap_or_default().to_owned();
+        Ok(ContainerRef { task: only_task(client, task).await?, container })
+    }
+}
+
 impl ContainerArgs {
-    pub(crate) fn reference(&self) -> Result<ContainerRef, UsageError> {
-        reference(&self.task, self.container.as_deref())
+    pub(crate) async fn resolve(&self, client: &Client) -> anyhow::Result<ContainerRef> {
+        ContainerRef::resolve(client, &self.task, self.container.as_deref()).await
     }
 }
 
@@ -49,13 +60,6 @@ pub(crate) enum ReportFormat {
     Table,
     /// JSON
     Json,
-}
-
-pub(crate) fn reference(task: &str, container: Option<&str>) -> Result<ContainerRef, UsageError> {
-    Ok(ContainerRef {
-        task: bare_name(ObjectKind::Task, task)?,
-        container: container.unwrap_or_default().to_owned(),
-    })
 }
 
 pub(crate) fn containers(channel: Channel) -> ContainerServiceClient<Channel> {

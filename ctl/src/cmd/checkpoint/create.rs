@@ -12,7 +12,7 @@ use dray_proto::v1::{Checkpoint, CheckpointPhase, CreateCheckpointRequest};
 
 use super::show;
 use crate::cmd::EXIT_INTERRUPTED;
-use crate::object::{ObjectKind, bare_name, checkpoint_stats};
+use crate::object::{ObjectKind, checkpoint_stats, only_task};
 use crate::output::migration::reason;
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
@@ -87,7 +87,7 @@ pub(super) async fn run(
 }
 
 async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
-    let task = bare_name(ObjectKind::Task, &args.task)?;
+    let task = only_task(client, &args.task).await?;
     let request = CreateCheckpointRequest {
         name: super::name_beside(&task, ObjectKind::Checkpoint, &args.name)?,
         leave_running: args.leave_running,

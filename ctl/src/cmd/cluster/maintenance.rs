@@ -14,7 +14,6 @@ use dray_proto::v1::{
 };
 
 use crate::cmd::EXIT_INTERRUPTED;
-use crate::object::{ObjectKind, bare_name};
 use crate::output::enum_name::title;
 use crate::output::escape::printable;
 use crate::output::progress::Spinner;
@@ -216,11 +215,7 @@ async fn start(
     out: &mut Printer,
 ) -> Result<ExitCode> {
     let request = StartMaintenanceRequest {
-        nodes: args
-            .nodes
-            .iter()
-            .map(|node| bare_name(ObjectKind::Node, node))
-            .collect::<Result<_, _>>()?,
+        nodes: args.nodes.clone(),
         label_selector: args.selector.clone().unwrap_or_default(),
         step_timeout: duration(args.step_timeout),
         connections_timeout: duration(args.connections),

@@ -50,20 +50,21 @@ pub(super) async fn run(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let task = args.container.reference()?.task;
-    let found: Task = client.get(&task).await?;
+    let wanted = args.container.resolve(client).await?;
+    let task = &wanted.task;
+    let found: Task = client.get(task).await?;
     let pauses = found.phase() == TaskPhase::Running && !found.pause_requested && !args.no_pause;
     let made = unless_interrupted(async {
         if pauses {
-            set_paused(client, &task, true, out).await?;
+            set_paused(client, task, true, out).await?;
         }
-        commit(args, client, out).await
+        commit(args, &wanted, client, out).await
     })
     .await;
 
     // Unpause even after an error or Ctrl-C.
     let unpaused = if pauses {
-        unless_interrupted(set_paused(client, &task, false, out)).await.map(drop)
+        unless_interrupted(set_paused(client, task, false, out)).await.map(drop)
     } else {
         Ok(())
     };
@@ -76,8 +77,13 @@ pub(super) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn commit(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<Image> {
-    let ContainerRef { task, container } = args.container.reference()?;
+async fn commit(
+    args: &Args,
+    wanted: &ContainerRef,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<Image> {
+    let ContainerRef { task, container } = wanted.clone();
     let mut waiting = Spinner::new(out);
     waiting.set_message(out, format!("task/{task}: archiving changed files"));
 

@@ -15,7 +15,6 @@ use super::add::scheduler_at;
 use crate::cluster_status;
 use crate::connection::Connection;
 use crate::machine::{Machine, Role, SshFlags};
-use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::progress::step;
 use crate::render::status::is_ready;
@@ -57,17 +56,14 @@ pub(crate) struct Args {
 pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<()> {
     let client = &connection.client()?;
     let status = cluster_status::best_status(client).await?.1;
-    let name = bare_name(ObjectKind::Node, &args.node)?;
-    let node = if args.no_ssh {
-        Some(client.get(&name).await?)
-    } else {
-        client.find::<Node>(&name).await?
-    };
+    let name = &args.node;
+    let node =
+        if args.no_ssh { Some(client.get(name).await?) } else { client.find::<Node>(name).await? };
 
     let machine = if args.no_ssh {
         None
     } else {
-        Some(open(args, &name, node.as_ref(), &status.cluster_id).await?)
+        Some(open(args, name, node.as_ref(), &status.cluster_id).await?)
     };
 
     let scheduler = node.as_ref().and_then(|node| scheduler_at(&status, node)).map(|one| one.id);

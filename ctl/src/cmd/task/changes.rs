@@ -28,7 +28,7 @@ pub(super) struct Args {
 
 /// Runs `clusterctl task changes`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let wanted = args.container.reference()?;
+    let wanted = args.container.resolve(client).await?;
     let request = DiffRequest { task: wanted.task, container: wanted.container };
     let call = async |channel| containers(channel).diff(request.clone()).await;
     let mut changes = client.call_with(RetryPolicy::FailFast, None, call).await?;

@@ -34,7 +34,7 @@ pub(super) struct Args {
 
 /// Runs `clusterctl task processes`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let wanted = args.container.reference()?;
+    let wanted = args.container.resolve(client).await?;
     let request = TopRequest { task: wanted.task, container: wanted.container };
     let all = client.call(async |channel| containers(channel).top(request.clone()).await).await?;
 

@@ -12,6 +12,7 @@ use dray_proto::v1::{ContainerStats, StatsRequest};
 use serde::Serialize;
 
 use crate::cmd::ScopeFlag;
+use crate::object::TaskOrWorkload;
 use crate::output::text::bytes;
 use crate::output::{Printer, Scope};
 use crate::stream::container::{ReportFormat, containers};
@@ -97,7 +98,11 @@ pub(super) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let scope = args.scope.or(namespace);
-    let request = StatsRequest { names: args.names.clone() };
+    let mut request = StatsRequest::default();
+    for name in &args.names {
+        request.names.push(TaskOrWorkload::parse(name)?.name().into());
+    }
+
     let sample = async |channel| containers(channel).stats(request.clone()).await;
     let mut before = client.call(sample).await?;
     loop {
