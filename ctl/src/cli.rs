@@ -123,7 +123,7 @@ pub(crate) enum Command {
     /// Delete workloads or other objects
     #[command(visible_alias = "rm")]
     Delete(delete::Args),
-    /// Edit a workload or a namespace in the default editor
+    /// Edit a workload, config or namespace in the default editor
     Edit(edit::Args),
     /// Set the number of replicas of a workload
     Scale(scale::Args),
@@ -200,7 +200,7 @@ pub(crate) enum Command {
     Auth(auth::Args),
     /// Print the audit log as JSON lines
     Audit(audit::Args),
-    /// Add, remove, approve or revoke a machine
+    /// List, add, remove, approve or revoke machines
     Node(node::Args),
     /// Manage the tokens with which machines join without ssh
     JoinToken(join_token::Args),
@@ -210,7 +210,7 @@ pub(crate) enum Command {
     Leave(leave::Args),
     /// Check whether a machine has what Dray needs
     Doctor(doctor::Args),
-    /// Add or remove a scheduler
+    /// List, add or remove schedulers
     Scheduler(scheduler::Args),
     /// Create, inspect, back up, reboot, upgrade or recover a cluster
     Cluster(cluster::Args),
@@ -272,7 +272,7 @@ async fn dispatch(
         Command::Attach(args) => attach::run(&args, &client()?, out).await,
         Command::Cp(args) => cp::run(&args, &client()?, namespace, out).await,
         Command::Top(args) => top::run(&args, &client()?, namespace, out).await,
-        Command::Task(args) => task::run(&args, &client()?, out).await,
+        Command::Task(args) => task::run(&args, &client()?, namespace, out).await,
         Command::Wait(args) => wait::run(&args, &client()?, out).await,
         Command::Pause(args) => pause::run(&args, true, &client()?, out).await,
         Command::Unpause(args) => pause::run(&args, false, &client()?, out).await,
@@ -432,6 +432,12 @@ mod tests {
         "auth can-i delete workload -n shop",
         "audit --since 1h --user alice",
         "cluster status",
+        "node ls",
+        "volume ls -A",
+        "task list -w",
+        "scheduler list -o json",
+        "delete -l app=shop",
+        "config create app --from-env-file .env",
         "cluster backup f",
         "cluster verify-backup f --cluster-key k",
         "cluster restore f --dry-run",
@@ -517,6 +523,9 @@ mod tests {
             "migrate redis-0 --copy-timeout 500us",
             "drain node-1 --wait --no-wait",
             "rebalance --max-migrations 0",
+            "delete --selector=",
+            "delete -f a.yaml -l app=shop",
+            "get tasks -w --sort-by .node",
             "rebalance --dry-run settings --mode off",
             "checkpoint",
             "checkpoint create",

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use dray_api::Object as _;
 use dray_client::{CallError, Client, Selection, request_id};
+use dray_model::selector::Selector;
 use dray_proto::v1::{Task, TaskPhase};
 use tonic::Code;
 
@@ -42,6 +43,14 @@ impl DeleteOptions {
             validate_only: dry_run,
         }
     }
+}
+
+/// Parses the label selector of a deletion. An empty one, as from an unset shell variable, would
+/// select everything.
+pub(crate) fn parse_selector(text: &str) -> anyhow::Result<Selector> {
+    let selector: Selector = text.parse()?;
+    anyhow::ensure!(selector.keys().next().is_some(), "must name at least one label");
+    Ok(selector)
 }
 
 /// Deletes objects, and waits until they are gone.

@@ -1,6 +1,7 @@
 //! Lists and watches objects, for `get` and the `list` subcommands.
 
 mod filter;
+mod sort;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -10,9 +11,10 @@ use dray_client::{CallError, Client, Selection, WatchEvent};
 use dray_host::clock::unix_ms;
 use dray_proto::v1::Namespace;
 pub(crate) use filter::ObjectFilter;
+use sort::SortField;
 
 use crate::cluster_status::client_without_quorum;
-use crate::error::bail_usage;
+use crate::error::{UsageError, bail_usage};
 use crate::object::{self, Namespacing, Object, ObjectKind, ObjectSelection, ObjectWatch};
 use crate::output::{Encoding, Format, PrintOptions, Printer, Scope, ScopeFlag, style, table};
 use crate::render;
@@ -36,8 +38,33 @@ pub(crate) struct ListOptions {
     /// Do not print column headers
     #[arg(long)]
     no_headers: bool,
+    /// Add a column with the labels
+    #[arg(long)]
+    show_labels: bool,
+    /// Sort by a field of `-o json`, such as .node or .metadata.createdAt
+    #[arg(long, value_name = "JSONPATH", conflicts_with = "watch")]
+    sort_by: Option<SortField>,
     #[command(flatten)]
     scope: ScopeFlag,
+}
+
+impl ListOptions {
+    fn style<'a>(&self, scope: Scope<'a>) -> PrintOptions<'a> {
+        PrintOptions {
+            headers: !self.no_headers,
+            labels: self.show_labels,
+            scope,
+            ..style(self.output)
+        }
+    }
+
+    fn sort(&self, objects: &mut Vec<Object>, out: &mut Printer) -> serde_json::Result<()> {
+        let Some(field) = &self.sort_by else { return Ok(()) };
+        if !field.sort(objects)? && !objects.is_empty() {
+            out.warning("no object has the field of --sort-by; `-o json` shows the fields");
+        }
+        Ok(())
+    }
 }
 
 /// Lists or watches the objects that the arguments of `get` name.
@@ -50,8 +77,8 @@ pub(crate) async fn get(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let scope = options.scope.or(namespace);
-    if words == ["all"] {
-        return show_all(filter, options, client, scope, out).await;
+    if let Some(kinds) = several_kinds(words)? {
+        return show_kinds(&kinds, filter, options, client, scope, out).await;
     }
 
     let mut target = ObjectSelection::find(client, words, namespace).await?;
@@ -59,30 +86,47 @@ pub(crate) async fn get(
     show(target, &filter, options, client, scope, out).await
 }
 
-/// Runs `get all`, which lists workloads, tasks and volumes.
-async fn show_all(
+/// Parses `all` and `KIND,KIND...`. Returns `None` for any other arguments.
+fn several_kinds(words: &[String]) -> Result<Option<Vec<ObjectKind>>, UsageError> {
+    match words {
+        [word] if word == "all" => {
+            Ok(Some(vec![ObjectKind::Workload, ObjectKind::Task, ObjectKind::Volume]))
+        }
+        [word] if word.contains(',') => {
+            word.split(',').map(str::parse).collect::<Result<_, _>>().map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Lists the objects of several kinds, in one table per kind.
+async fn show_kinds(
+    kinds: &[ObjectKind],
     filter: &ObjectFilter,
     options: &ListOptions,
     client: &Client,
     scope: Scope<'_>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let ListOptions { output, watch, selector, no_headers, .. } = options;
+    let ListOptions { output, watch, selector, .. } = options;
     if *watch || *filter != ObjectFilter::default() {
-        bail_usage!("`get all` can't watch or filter; name one kind, as in `get tasks -w`");
+        bail_usage!("several kinds can't be watched or filtered; name one, as in `get tasks -w`");
     }
 
     let mut lists = Vec::new();
-    for kind in [ObjectKind::Workload, ObjectKind::Task, ObjectKind::Volume] {
-        lists.push(object::select(client, kind, &kind.selection(selector, scope)).await?);
+    for &kind in kinds {
+        let mut list = object::select(client, kind, &kind.selection(selector, scope)).await?;
+        options.sort(&mut list, out)?;
+        lists.push(list);
     }
 
     lists.retain(|list| !list.is_empty());
-    let style = PrintOptions { headers: !no_headers, scope, ..style(*output) };
+    let style = options.style(scope);
     if !output.is_human_readable() {
         out.objects(&lists.concat(), style, false)?;
     } else if lists.is_empty() {
-        out.note(none_found(client, "workloads, tasks or volumes", scope).await);
+        let names: Vec<_> = kinds.iter().map(|kind| kind.plural()).collect();
+        out.note(none_found(client, &names.join(" or "), scope).await);
     } else {
         out.bytes(
             lists
@@ -160,7 +204,7 @@ async fn show(
     }
 
     let scope = if target.kind.namespacing() == Namespacing::None { Scope::All } else { scope };
-    let style = PrintOptions { headers: !args.no_headers, scope, ..style(args.output) };
+    let style = args.style(scope);
 
     // Objects that are named, or whose events are asked for, may be in any namespace.
     let is_specific = !target.names.is_empty() || filter.names_objects();
@@ -191,6 +235,7 @@ async fn show(
         }
     };
     objects.retain(|object| filter.matches(object, style.now_ms));
+    args.sort(&mut objects, out)?;
 
     if objects.is_empty() && args.output.is_human_readable() {
         // Without a quorum, looking up the namespace would only time out.

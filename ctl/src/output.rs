@@ -8,7 +8,7 @@ pub(crate) mod enum_name;
 pub(crate) mod escape;
 mod format;
 pub(crate) mod image_progress;
-mod jsonpath;
+pub(crate) mod jsonpath;
 pub(crate) mod migration;
 pub(crate) mod progress;
 mod scope;
@@ -206,6 +206,8 @@ pub(crate) struct PrintOptions<'a> {
     pub(crate) format: Format,
     /// Whether to print table headers.
     pub(crate) headers: bool,
+    /// Whether tables have a column with the labels.
+    pub(crate) labels: bool,
     /// The current time in Unix milliseconds, used to compute the AGE column.
     pub(crate) now_ms: u64,
     pub(crate) scope: Scope<'a>,
@@ -213,7 +215,13 @@ pub(crate) struct PrintOptions<'a> {
 
 /// Returns the output style for `format`, with ages relative to the current time.
 pub(crate) fn style(format: Format) -> PrintOptions<'static> {
-    PrintOptions { format, headers: true, now_ms: unix_ms(), scope: Scope::FULL_NAMES }
+    PrintOptions {
+        format,
+        headers: true,
+        labels: false,
+        now_ms: unix_ms(),
+        scope: Scope::FULL_NAMES,
+    }
 }
 
 /// Serializes a value as YAML with a trailing newline.

@@ -13,7 +13,7 @@ use crate::object::{Namespacing, Object, ObjectKind};
 use crate::output::describe::section;
 use crate::output::enum_name::title;
 use crate::output::table::plain;
-use crate::output::{Format, PrintOptions, Printer, Scope};
+use crate::output::{self, Format, PrintOptions, Printer, Scope};
 
 /// The columns, besides NAME, whose cells are full names or `KIND/NAME`, separated by commas.
 const NAME_COLUMNS: [&str; 4] = ["WORKLOAD", "TASK", "USED BY", "BASE"];
@@ -82,7 +82,14 @@ pub(crate) fn heading(kind: ObjectKind, style: PrintOptions<'_>) -> Vec<&'static
     let info = kind.info();
     let first = style.scope.column().filter(|_| kind.namespacing() != Namespacing::None);
     let more = if style.format == Format::Wide { info.wide_columns } else { &[] };
-    [first.as_slice(), info.columns, more].concat()
+    let labels = has_labels_column(kind, style).then_some("LABELS");
+    [first.as_slice(), info.columns, more, labels.as_slice()].concat()
+}
+
+/// Whether `--show-labels` adds a column. With `-o wide`, some kinds have one already.
+fn has_labels_column(kind: ObjectKind, style: PrintOptions<'_>) -> bool {
+    let is_wide_column = kind.info().wide_columns.contains(&"LABELS");
+    style.labels && !(style.format == Format::Wide && is_wide_column)
 }
 
 /// Returns an API object's table cells, with `-` for empty ones.
@@ -108,6 +115,11 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
         }
     }
 
+    if has_labels_column(object.kind(), style) {
+        let labels = object.metadata().labels.iter().map(|(key, value)| format!("{key}={value}"));
+        cells.push(labels.collect::<Vec<_>>().join(","));
+    }
+
     for cell in cells.iter_mut().filter(|cell| cell.is_empty()) {
         cell.push('-');
     }
@@ -124,8 +136,7 @@ pub(crate) fn describe(
 ) -> anyhow::Result<String> {
     let mut text = object.describe(now_ms)?;
     for (kind, objects) in parts.iter().filter(|(_, objects)| !objects.is_empty()) {
-        let style =
-            PrintOptions { format: Format::Table, headers: true, now_ms, scope: Scope::FULL_NAMES };
+        let style = PrintOptions { now_ms, ..output::style(Format::Table) };
         text.push_str(&section(&title(kind.plural()), &table(objects, style)));
     }
     Ok(text)

@@ -57,6 +57,7 @@ const EQUIVALENTS: &[(&str, &str)] = &[
 const COMMAND_HINTS: &[(&str, &str, &str)] = &[
     ("rollout", "restart", "use `clusterctl restart WORKLOAD`"),
     ("top", "*", "for a task's processes, use `clusterctl task processes TASK`"),
+    ("explain", "*", "all fields are on one page: try `clusterctl explain | grep -A 5 FIELD`"),
     ("diff", "*", "for a task's changed files, use `clusterctl task changes TASK`"),
     (
         "debug",
@@ -118,7 +119,6 @@ const FLAG_HINTS: &[(&str, &str)] = &[
         "leave it out: daemons stay on the node, and all data migrates",
     ),
     ("--token", "set DRAY_TOKEN, or give `join` its token on standard input: `ps` shows arguments"),
-    ("--show-labels", "use `-o wide`"),
     ("--grace-period", "set `terminationGracePeriod` in the manifest"),
     ("--kubeconfig", "set DRAY_CONFIG; see `clusterctl context --help`"),
     (
@@ -206,7 +206,9 @@ mod tests {
     fn foreign_commands_name_their_equivalent() {
         for (line, expected) in [
             ("ps -a", "get tasks"),
-            ("get pods --show-labels", "-o wide"),
+            ("get pods -o custom-columns=NAME:.metadata.name", "jsonpath="),
+            ("explain spec.replicas", "grep"),
+            ("drain node-1 --ignore-daemonsets", "leave it out"),
             ("create namespace shop", "namespace create NAME"),
             ("config use-context prod", "context use"),
             ("status", "cluster status"),

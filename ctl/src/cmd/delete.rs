@@ -4,15 +4,18 @@ use std::process::ExitCode;
 
 use dray_client::Client;
 use dray_model::namespace::qualify;
+use dray_model::selector::Selector;
 use tonic::Code;
 
 use super::apply::project;
 use crate::connection::Connection;
-use crate::deletion::{DeleteOptions, delete_and_wait, delete_objects, report_when_deleted};
+use crate::deletion::{
+    DeleteOptions, delete_and_wait, delete_objects, parse_selector, report_when_deleted,
+};
 use crate::error::{UsageError, bail_usage};
 use crate::manifest::{self, ComposeArgs, Manifests};
-use crate::object::{self, ObjectKind, ObjectSelection};
-use crate::output::Printer;
+use crate::object::{self, Object, ObjectKind, ObjectSelection};
+use crate::output::{Printer, Scope};
 use crate::wait::WaitFlags;
 
 const EXAMPLES: &str = "\
@@ -25,6 +28,9 @@ Examples:
 
   # Delete two workloads without waiting for their tasks to stop
   clusterctl delete redis web --no-wait
+
+  # Delete the workloads with a label
+  clusterctl delete -l app=shop
 
   # Delete the objects in a manifest
   clusterctl delete -f redis.yaml --ignore-not-found
@@ -53,8 +59,13 @@ If the machine comes back, it joins as a new node and removes its leftover state
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Workload names, or an object kind followed by names
-    #[arg(required_unless_present = "files", conflicts_with = "files", value_name = "[KIND] NAME")]
+    #[arg(value_name = "[KIND] NAME", conflicts_with = "files")]
+    #[arg(required_unless_present_any = ["files", "selector"])]
     target: Vec<String>,
+    /// Delete the namespace's workloads, or objects of KIND, that match a label selector
+    #[arg(short = 'l', long, value_name = "LABELS", conflicts_with = "files")]
+    #[arg(value_parser = parse_selector)]
+    selector: Option<Selector>,
     /// Delete the objects defined in a manifest or Compose file
     #[arg(short = 'f', long = "filename", value_name = "FILE")]
     files: Vec<String>,
@@ -87,10 +98,20 @@ pub(crate) async fn run(
     let manifests = (!args.files.is_empty())
         .then(|| manifest::load(&args.files, &args.compose, connection))
         .transpose()?;
-    let Targets { first, others, namespaces } =
+    let Targets { mut first, others, namespaces } =
         targets(args, manifests.as_ref(), connection.namespace())?;
     let client = connection.client()?;
     check_unambiguous(&client, &args.target, connection.namespace()).await?;
+
+    if let Some(selector) = &args.selector {
+        let scope = Scope::One(connection.namespace());
+        let selection = first.kind.selection(&selector.to_string(), scope);
+        let objects = object::select(&client, first.kind, &selection).await?;
+        first.names = objects.iter().map(Object::name).collect();
+        if first.names.is_empty() {
+            out.note(format_args!("No {} match the selector {selector}.", first.kind.plural()));
+        }
+    }
 
     if let Some(manifests) = &manifests {
         project::check_owner(&client, manifests, out).await?;
@@ -205,8 +226,16 @@ fn targets(args: &Args, manifests: Option<&Manifests>, namespace: &str) -> anyho
         bail_usage!("--project-name, --profile and --env-file require -f");
     }
 
-    let target =
-        ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target, namespace)?;
+    let target = match (&args.selector, &args.target[..]) {
+        (None, words) => {
+            ObjectSelection::parse_with_default_kind(ObjectKind::Workload, words, namespace)?
+        }
+        (Some(_), []) => ObjectSelection { kind: ObjectKind::Workload, names: Vec::new() },
+        (Some(_), words) => ObjectSelection::parse(words, namespace)?,
+    };
+    if args.selector.is_some() && !target.names.is_empty() {
+        bail_usage!("names cannot be combined with --selector");
+    }
     if args.force && target.kind != ObjectKind::Node {
         bail_usage!("--force applies only to nodes");
     }

@@ -1,5 +1,5 @@
-//! `edit`: opens the manifest of a workload or a namespace in an editor and applies the saved
-//! result.
+//! `edit`: opens the manifest of a workload, config or namespace in an editor and applies the
+//! saved result.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -7,8 +7,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use dray_api::json::Json;
+use dray_client::Client;
 use dray_model::namespace;
-use dray_proto::v1::{Namespace, Workload};
+use dray_proto::v1::config_service_client::ConfigServiceClient;
+use dray_proto::v1::{Config, Namespace, RevealConfigRequest, Workload};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{EXIT_INTERRUPTED, apply};
@@ -23,6 +25,9 @@ Examples:
   # Edit a workload
   clusterctl edit redis
 
+  # Change the values of a config
+  clusterctl edit config site
+
   # Change a namespace's policy
   clusterctl edit namespace shop
 
@@ -30,12 +35,12 @@ Examples:
   EDITOR='code --wait' clusterctl edit workload/redis
 
 The editor is taken from $VISUAL or $EDITOR, and defaults to vi. If the manifest is invalid or the
-workload was modified in the meantime, nothing is applied and your changes are saved to a file.";
+object was modified in the meantime, nothing is applied and your changes are saved to a file.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Workload to edit, or `namespace NAME`
+    /// Workload to edit, `config NAME` or `namespace NAME`
     #[arg(required = true, num_args = 1..=2, value_name = "OBJECT")]
     target: Vec<String>,
     #[command(flatten)]
@@ -54,13 +59,6 @@ pub(crate) async fn run(
         connection.namespace(),
     )?;
 
-    if ![ObjectKind::Workload, ObjectKind::Namespace].contains(&kind) {
-        bail_usage!(
-            "only workloads and namespaces can be edited, not objects of kind {}",
-            kind.singular()
-        );
-    }
-
     let [name] = &names[..] else {
         bail_usage!("only one {} can be edited at a time", kind.singular());
     };
@@ -70,10 +68,7 @@ pub(crate) async fn run(
     let connection =
         &Connection { namespace: Some(namespace::of(name).into()), ..connection.clone() };
     // The manifest includes the object's etag, which lets `apply` detect concurrent changes.
-    let object = match kind {
-        ObjectKind::Namespace => Json::of(&connection.client()?.get::<Namespace>(name).await?),
-        _ => Json::of(&connection.client()?.get::<Workload>(name).await?),
-    };
+    let object = manifest_of(&connection.client()?, kind, name).await?;
     let before = yaml(&object.for_people())?;
     let path = write_temp_manifest(name, &before)?;
     let edited = open_editor(&path).await;
@@ -104,7 +99,7 @@ pub(crate) async fn run(
     }
 
     let code = applied?;
-    if !args.wait.is_enabled() || kind == ObjectKind::Namespace {
+    if !args.wait.is_enabled() || kind != ObjectKind::Workload {
         return Ok(code);
     }
 
@@ -115,9 +110,42 @@ pub(crate) async fn run(
     Ok(ready.map_or(ExitCode::from(EXIT_INTERRUPTED), |()| code))
 }
 
+async fn manifest_of(client: &Client, kind: ObjectKind, name: &str) -> anyhow::Result<Json> {
+    match kind {
+        ObjectKind::Workload => Ok(Json::of(&client.get::<Workload>(name).await?)),
+        ObjectKind::Namespace => Ok(Json::of(&client.get::<Namespace>(name).await?)),
+        ObjectKind::Config => Ok(Json::of(&config_with_values(client, name).await?)),
+        ObjectKind::Secret => bail_usage!(
+            "an editor would leave a secret's values on disk; use `clusterctl secret set`"
+        ),
+        _ => bail_usage!(
+            "only workloads, configs and namespaces can be edited, not objects of kind {}",
+            kind.singular()
+        ),
+    }
+}
+
+async fn config_with_values(client: &Client, name: &str) -> anyhow::Result<Config> {
+    // The etag is read before the values, so that a change in between fails the `apply`.
+    let mut config = Config { status: None, ..client.get(name).await? };
+
+    let request = RevealConfigRequest { name: name.into(), key: String::new() };
+    let reveal =
+        async |channel| ConfigServiceClient::new(channel).reveal_config(request.clone()).await;
+    for (key, value) in client.call(reveal).await?.values {
+        if let Ok(text) = str::from_utf8(&value) {
+            config.data.insert(key, text.into());
+        } else {
+            config.binary_data.insert(key, value);
+        }
+    }
+
+    Ok(config)
+}
+
 /// Writes a manifest to a new temporary file that only this user can read. The caller removes the
 /// file.
-pub(super) fn write_temp_manifest(name: &str, manifest: &str) -> anyhow::Result<PathBuf> {
+fn write_temp_manifest(name: &str, manifest: &str) -> anyhow::Result<PathBuf> {
     let file = tempfile::Builder::new().prefix(&format!("{name}-")).suffix(".yaml").tempfile();
     let mut file = file.context("failed to create a temporary file")?;
     file.write_all(manifest.as_bytes()).context("failed to write the temporary file")?;

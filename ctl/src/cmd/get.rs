@@ -20,6 +20,10 @@ Examples:
   # Filter by label and show more columns
   clusterctl get tasks -l app=redis -o wide
 
+  # List two kinds, or sort by a field
+  clusterctl get tasks,nodes
+  clusterctl get tasks --sort-by .node
+
   # Print a workload as a manifest that can be edited and applied
   clusterctl get workload redis -o yaml
 

@@ -12,6 +12,8 @@ use dray_proto::v1::trust_service_client::TrustServiceClient;
 use dray_proto::v1::{ApproveNodeRequest, MarkNodeOffRequest, RevokeNodeRequest};
 
 use crate::connection::Connection;
+use crate::listing::{self, ListOptions};
+use crate::object::ObjectKind;
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::wait::resumable;
@@ -48,6 +50,9 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
+    /// List nodes, like `clusterctl get nodes`
+    #[command(visible_alias = "ls", after_help = "Examples:\n  clusterctl node list -o wide")]
+    List(ListOptions),
     /// Install Dray on a machine over ssh, and add it to the cluster
     Add(Box<add::Args>),
     /// Migrate a node's tasks, remove it from the cluster, and erase Dray from its machine
@@ -88,6 +93,11 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
+        Command::List(options) => {
+            let client = connection.client()?;
+            return listing::list(ObjectKind::Node, options, &client, connection.namespace(), out)
+                .await;
+        }
         Command::Add(args) => {
             return resumable(async |out| add::run(args, connection, out).await, out).await;
         }

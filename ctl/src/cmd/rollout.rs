@@ -184,10 +184,8 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     }
 
     let status = workload_status(workload);
-    if status.revisions.is_empty() {
-        out.line(format_args!("workload/{} has no rollout history", workload.name()))?;
-        return Ok(());
-    }
+    let first = [first_revision(workload)];
+    let revisions = if status.revisions.is_empty() { &first[..] } else { &status.revisions };
 
     let row = |known: &Revision| {
         vec![
@@ -198,10 +196,10 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
             revision_status(status, known),
         ]
     };
-    let rows = status.revisions.iter().map(row);
+    let rows = revisions.iter().map(row);
     out.table(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows)?;
 
-    for known in &status.revisions {
+    for known in revisions {
         if let Some(failure) =
             known.failure.as_ref().filter(|failure| !failure.last_logs.is_empty())
         {
@@ -210,6 +208,20 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     }
 
     Ok(())
+}
+
+/// Returns the only revision of a workload that has never been updated, and so has no history.
+fn first_revision(workload: &Workload) -> Revision {
+    let template = workload.spec.as_ref().and_then(|spec| spec.template.as_ref());
+    let main = template.and_then(|template| template.containers.first());
+
+    Revision {
+        number: workload_status(workload).revision,
+        created_at: workload.metadata().created_at,
+        origin: RevisionOrigin::Apply.into(),
+        image: main.map(|container| container.image.clone()).unwrap_or_default(),
+        ..Default::default()
+    }
 }
 
 /// Describes the operation that created a workload revision, such as `apply` or `undo to 3`.

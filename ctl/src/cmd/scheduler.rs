@@ -1,4 +1,4 @@
-//! `scheduler`: adds and removes schedulers while the cluster runs.
+//! `scheduler`: lists, adds and removes schedulers while the cluster runs.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -7,10 +7,12 @@ use clap::Subcommand;
 use dray_proto::v1::AddSchedulerRequest;
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 
+use crate::cluster_status::best_status;
 use crate::connection::Connection;
 use crate::membership::{finish_adding, remove};
-use crate::output::Printer;
 use crate::output::text::dry_suffix;
+use crate::output::{Format, Printer};
+use crate::render::status::print_schedulers;
 
 const ADD_HELP: &str = "\
 Examples:
@@ -44,6 +46,13 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// List the schedulers. Works without a quorum
+    #[command(visible_alias = "ls", after_help = "Examples:\n  clusterctl scheduler list")]
+    List {
+        /// Output format
+        #[arg(short, long, default_value = "table")]
+        output: Format,
+    },
     /// Add a scheduler to the cluster, and wait until it votes
     #[command(after_help = ADD_HELP)]
     Add {
@@ -66,6 +75,10 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     match args.command {
+        Command::List { output } => {
+            let (_, status) = best_status(&connection.client()?).await?;
+            print_schedulers(out, &status, output)?;
+        }
         Command::Add { address } => add(address.to_string(), args.dry_run, connection, out).await?,
         Command::Remove { id } => remove(id, args.dry_run, connection, out).await?,
     }

@@ -36,6 +36,9 @@ Examples:
   # Create a config with one key for each file in a directory
   clusterctl config create site --from-file conf.d/
 
+  # Create a secret with one key for each variable in a file
+  clusterctl secret create shop --from-env-file .env
+
   # Create a config from a literal value
   clusterctl config create shop --from-literal mode=fast";
 const SET_EXAMPLES: &str = "\

@@ -12,7 +12,8 @@ use dray_client::{Client, request_id};
 use dray_proto::v1::FailoverVolumesRequest;
 use dray_proto::v1::volume_service_client::VolumeServiceClient;
 
-use crate::object::only_task;
+use crate::listing::{self, ListOptions};
+use crate::object::{ObjectKind, only_task};
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 use crate::volume::{attach, move_to};
@@ -82,6 +83,9 @@ numeric suffix, and the command prints how to attach them to the task.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// List volumes, like `clusterctl get volumes`
+    #[command(visible_alias = "ls", after_help = "Examples:\n  clusterctl volume list -o wide")]
+    List(ListOptions),
     /// Attach a different volume to a task
     #[command(after_help = ATTACH_EXAMPLES)]
     Attach {
@@ -152,6 +156,9 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     match &args.command {
+        Command::List(options) => {
+            return listing::list(ObjectKind::Volume, options, client, namespace, out).await;
+        }
         Command::Attach { name, to, dry_run } => attach(name, to, *dry_run, client, out).await?,
         Command::Failover { task, dry_run } => failover(task, *dry_run, client, out).await?,
         Command::Move { name, to } => move_to(name, to, client, out).await?,

@@ -53,6 +53,12 @@ impl Format {
             // Leaked, so that a format can be copied. There is one per process.
             return Ok(Format::Data(Encoding::JsonPath(Box::leak(Box::new(template.parse()?)))));
         }
+        if text.starts_with("custom-columns") {
+            return Err("for your own columns, use \
+                        jsonpath='{range .items[*]}{.metadata.name} {.node}{\"\\n\"}{end}'"
+                .into());
+        }
+
         let known = FORMATS.iter().find(|(name, _)| *name == text).map(|(_, format)| *format);
         known.ok_or_else(|| "expected table, wide, json, yaml, name or jsonpath=TEMPLATE".into())
     }

@@ -92,7 +92,7 @@ fn unquote(quoted: &str) -> Result<String, String> {
     serde_json::from_str(&json).map_err(|error| format!("invalid string {quoted}: {error}"))
 }
 
-fn path(text: &str) -> Result<JsonPath, String> {
+pub(crate) fn path(text: &str) -> Result<JsonPath, String> {
     let relative = if text == "." { "" } else { text.trim_start_matches(['$', '@']) };
     JsonPath::parse(&format!("${relative}")).map_err(|_| {
         format!("invalid path {text:?}; write keys that contain `.` or `-` as ['my-key']")

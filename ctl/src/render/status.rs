@@ -185,6 +185,30 @@ pub(crate) fn print(
     }
 }
 
+/// Prints only the schedulers of the cluster status.
+pub(crate) fn print_schedulers(
+    out: &mut Printer,
+    status: &Cluster,
+    format: Format,
+) -> anyhow::Result<()> {
+    let view = StatusView::of(status, None, None);
+    match format {
+        Format::Data(encoding) => {
+            out.data(encoding, &BTreeMap::from([("items", &view.schedulers)]))?
+        }
+        Format::Name => {
+            for scheduler in &view.schedulers {
+                out.line(scheduler.id)?;
+            }
+        }
+        Format::Table | Format::Wide => {
+            out.bytes(scheduler_table(&view, has_leader(status)).as_bytes())?;
+        }
+    }
+
+    Ok(())
+}
+
 fn scheduler<'a>(status: &Cluster, scheduler: &'a SchedulerStatus) -> SchedulerView<'a> {
     SchedulerView {
         id: scheduler.id,
@@ -214,7 +238,7 @@ fn agents(nodes: &[Object]) -> BTreeMap<&str, usize> {
     agents
 }
 
-fn text(view: &StatusView<'_>, has_leader: bool) -> String {
+fn scheduler_table(view: &StatusView<'_>, has_leader: bool) -> String {
     let rows = view.schedulers.iter().map(|scheduler| {
         let role = match (scheduler.reachable, scheduler.leader) {
             (false, _) => "unreachable",
@@ -238,10 +262,14 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
         ]
     });
 
-    let mut text = plain(
+    plain(
         &["SCHEDULER", "ADDRESS", "ROLE", "TERM", "APPLIED", "VERSION", "CLUSTER VERSION"],
         rows.collect(),
-    );
+    )
+}
+
+fn text(view: &StatusView<'_>, has_leader: bool) -> String {
+    let mut text = scheduler_table(view, has_leader);
     text.extend(warnings(view).iter().map(|warning| format!("\n{warning}\n")));
     if view.cluster_id.is_empty() {
         return text;

@@ -453,7 +453,13 @@ fn shown(objects: &[Object], format: Format, single: bool) -> String {
     let mut out = Printer::to(written.clone());
     out.objects(
         objects,
-        PrintOptions { format, headers: true, now_ms: NOW_MS, scope: Scope::FULL_NAMES },
+        PrintOptions {
+            format,
+            headers: true,
+            labels: false,
+            now_ms: NOW_MS,
+            scope: Scope::FULL_NAMES,
+        },
         single,
     )
     .unwrap();
@@ -485,7 +491,13 @@ fn tables_spell_names_for_their_scope() {
         (Scope::One("shop"), &["db-0/data"], "db-0"),
         (Scope::All, &["shop", "db-0/data"], "db-0"),
     ] {
-        let style = PrintOptions { format: Format::Table, headers: true, now_ms: NOW_MS, scope };
+        let style = PrintOptions {
+            format: Format::Table,
+            headers: true,
+            labels: false,
+            now_ms: NOW_MS,
+            scope,
+        };
         let cells = row(&volume, style);
         assert_eq!(cells[..start.len()], *start);
         assert_eq!(cells[start.len() + 4], used_by);

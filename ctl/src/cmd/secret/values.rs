@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{IsTerminal as _, Read, stdin};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use dray_model::secret::SecretEntries;
@@ -23,6 +23,9 @@ pub(super) struct Args {
     /// key per file
     #[arg(long, value_name = "[KEY=]PATH")]
     from_file: Vec<String>,
+    /// Read KEY=VALUE lines from a file. Quotes are part of a value, and # starts a comment line
+    #[arg(long, value_name = "FILE")]
+    from_env_file: Vec<PathBuf>,
     /// Set a literal value. It is visible in the shell history and to other users of this machine
     #[arg(long, value_name = "KEY=VALUE")]
     from_literal: Vec<String>,
@@ -37,6 +40,11 @@ impl Args {
         let mut pairs = Vec::new();
         for argument in &self.from_file {
             pairs.extend(files(argument)?);
+        }
+
+        for path in &self.from_env_file {
+            let entries = env_entries(&file(path)?);
+            pairs.extend(entries.with_context(|| format!("failed to read {}", path.display()))?);
         }
 
         for literal in &self.from_literal {
@@ -77,6 +85,22 @@ fn files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
         }
         None => Ok(vec![named(argument.as_ref())?]),
     }
+}
+
+fn env_entries(bytes: &[u8]) -> Result<Vec<(String, Vec<u8>)>> {
+    let mut entries = Vec::new();
+    for (index, line) in str::from_utf8(bytes)?.lines().map(str::trim_start).enumerate() {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+
+        let (key, value) = line
+            .split_once('=')
+            .with_context(|| format!("line {} must be KEY=VALUE", index + 1))?;
+        entries.push((key.to_owned(), value.into()));
+    }
+
+    Ok(entries)
 }
 
 fn file(path: &Path) -> Result<Vec<u8>> {
@@ -145,6 +169,15 @@ fn strip_newline(bytes: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn env_file_has_one_key_per_line() {
+        let entries = env_entries(b"# comment\n\n A=b=c\r\nB=\n").unwrap();
+        assert_eq!(entries, [("A".into(), b"b=c".to_vec()), ("B".into(), Vec::new())]);
+
+        let error = env_entries(b"A=1\nhunter2\n").unwrap_err();
+        assert_eq!(error.to_string(), "line 2 must be KEY=VALUE");
+    }
 
     #[test]
     fn strips_newline_from_single_line_only() {
