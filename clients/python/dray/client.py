@@ -1,6 +1,8 @@
 """Sends calls, with failover between schedulers."""
 
 import contextlib
+import json
+import shlex
 import subprocess
 import time
 import uuid
@@ -35,7 +37,7 @@ def connect(context=None, *, servers=None, cert_dir=None, socket=None, token=Non
 
 
 class Client:
-    """A client for one cluster. A `kind` is singular, such as `task`. All methods raise `dray.Error`."""
+    """A client for one cluster. A `kind` is singular or plural, such as `task`. All methods raise `dray.Error`."""
 
     def __init__(self, schedulers, retry_seconds, namespace=None):
         self._schedulers, self._retry_seconds, self._namespace = schedulers, retry_seconds, namespace
@@ -60,7 +62,14 @@ class Client:
         return self._retry(lambda: self._stub(method)(request))
 
     def apply(self, manifests, **fields):
-        """Applies YAML or JSON documents as one change, and returns a result for each. Doesn't wait for tasks."""
+        """Applies manifests as one change, and returns a result for each. Doesn't wait for tasks.
+
+        `manifests` is YAML or JSON text, a dictionary, or a list of dictionaries.
+        """
+        if isinstance(manifests, dict):
+            manifests = [manifests]
+        if not isinstance(manifests, (str, bytes)):
+            manifests = "\n---\n".join(json.dumps(manifest, ensure_ascii=False) for manifest in manifests)
         request = self._request("Apply", {"manifests": manifests, **fields})
         results = self._retry(lambda: list(self._stub("Apply")(request)))[-1].results
         return [getattr(result, result.WhichOneof("result")) for result in results]
@@ -141,8 +150,11 @@ class Client:
     def exec(self, task, command, input=None, **fields):
         """Runs a command in a container, and returns a `subprocess.CompletedProcess` with its output as bytes.
 
+        `command` is a list of arguments, or a string that is split as a shell would split it. No shell runs it.
         The call is not retried, because the command may have run.
         """
+        if isinstance(command, str):
+            command = shlex.split(command)
         # This selects a scheduler that responds.
         self.get("task", task)
         start = v1.ExecStart(task=task, command=command, stdin=input is not None, **fields)
@@ -263,10 +275,19 @@ def _exec_requests(start, stdin):
 
 
 def _kind(name):
-    """Spells a kind as the calls do: `BackupSchedule` for `backupschedule` or `backup_schedule`."""
-    call = "get" + name.replace("_", "").lower()
-    return next((method[3:] for method in _METHODS if method.lower() == call), name)
+    """Spells a kind as the calls do: `BackupSchedule` for `backupschedule` or `backup_schedules`."""
+    wanted = name.replace("_", "").lower()
+    for kind in (method[3:] for method in _METHODS if method.startswith("Get")):
+        if wanted in (kind.lower(), _with_plural_ending(kind).lower()):
+            return kind
+    return name
 
 
 def _plural(kind):
-    return "Registries" if kind.lower() == "registry" else _kind(kind) + "s"
+    return _with_plural_ending(_kind(kind))
+
+
+def _with_plural_ending(kind):
+    if kind.endswith("y"):
+        return kind[:-1] + "ies"
+    return kind + ("es" if kind.endswith("s") else "s")

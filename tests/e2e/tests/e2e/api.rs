@@ -26,6 +26,7 @@ fn standard_clients_and_examples_work() -> Result<()> {
         let kinds = "import dray; c = dray.connect(); print(list(c.list('BackupSchedule')), \
                      c.get('namespace', 'default'))";
         shell.expect(&format!("python -c \"{kinds}\""), &["[] metadata"])?;
+        python_takes_plurals_strings_and_dictionaries(cluster, &shell)?;
         std::thread::scope(|scope| {
             let examples = [
                 scope.spawn(|| guide(&shell)),
@@ -216,6 +217,22 @@ fn guide(shell: &Shell) -> Result<()> {
 }
 
 /// Nothing listens on the first address, so the client must fail over.
+fn python_takes_plurals_strings_and_dictionaries(cluster: &Cluster, shell: &Shell) -> Result<()> {
+    let script = r#"python - <<'END'
+import dray
+cluster = dray.connect()
+template = {"containers": [{"image": "busybox:1", "args": ["sleep", "600"]}], "stopSignal": "KILL"}
+header = {"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "plain"}}
+cluster.apply({**header, "spec": {"template": template}})
+cluster.wait("workload", "plain")
+print([task.metadata.name for task in cluster.list("tasks")], list(cluster.list("ingresses")))
+print(cluster.exec("plain-0", "echo 'a  b'").stdout)
+END"#;
+    shell.expect(script, &["['plain-0'] []", r"b'a  b\n'"])?;
+
+    cluster.ctl(&["delete", "plain"]).map(drop)
+}
+
 fn python_tour(shell: &Shell) -> Result<()> {
     let wanted = [
         "hello-python-0 runs on node-",
