@@ -19,8 +19,8 @@ use crate::cmd::{
     apply, attach, audit, auth, checkpoint, cluster, completion, convert, cordon, cp, debug,
     delete, describe, doctor, drain, edit, exec, explain, get, image, ingress, join, join_token,
     label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy, rebalance,
-    registry, restart, rollout, run, scale, scheduler, secret, taint, task, token, top, ui, user,
-    version, volume, wait, why,
+    registry, restart, rollout, run, scale, scheduler, secret, set, taint, task, token, top, ui,
+    user, version, volume, wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -125,6 +125,8 @@ pub(crate) enum Command {
     Delete(delete::Args),
     /// Edit a workload, config or namespace in the default editor
     Edit(edit::Args),
+    /// Change the image of a workload
+    Set(set::Args),
     /// Set the number of replicas of a workload
     Scale(scale::Args),
     /// Perform a rolling restart of a workload
@@ -263,6 +265,7 @@ async fn dispatch(
         Command::Get(args) => get::run(&args, &client()?, namespace, out).await,
         Command::Describe(args) => describe::run(&args, &client()?, namespace, out).await,
         Command::Delete(args) => delete::run(&args, connection, out).await,
+        Command::Set(args) => set::run(&args, &client()?, out).await,
         Command::Scale(args) => scale::run(&args, &client()?, namespace, out).await,
         Command::Restart(args) => restart::run(&args, &client()?, namespace, out).await,
         Command::Rollout(args) => rollout::run(&args, &client()?, out).await,
@@ -432,6 +435,7 @@ mod tests {
         "auth can-i delete workload -n shop",
         "audit --since 1h --user alice",
         "cluster status",
+        "set image deployment web app=web:2 side=side:1 --no-wait",
         "node ls",
         "volume ls -A",
         "task list -w",

@@ -44,6 +44,7 @@ pub(crate) mod run;
 pub(crate) mod scale;
 pub(crate) mod scheduler;
 pub(crate) mod secret;
+pub(crate) mod set;
 pub(crate) mod taint;
 pub(crate) mod task;
 pub(crate) mod token;

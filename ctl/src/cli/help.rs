@@ -12,7 +12,7 @@ const SEE_LONG_HELP: &str = "Use --help for examples and the connection flags.";
 /// The headings of the top-level `--help`, each with the space-separated subcommands listed under
 /// it.
 pub(super) const TOPICS: [(&str, &str); 9] = [
-    ("Deploy", "apply diff run edit scale restart rollout delete ingress convert explain"),
+    ("Deploy", "apply diff run edit set scale restart rollout delete ingress convert explain"),
     ("Inspect", "get describe logs top task why wait ui"),
     ("Containers", "exec attach cp port-forward proxy pause unpause"),
     ("Live migration", "migrate cancel drain rebalance checkpoint"),
@@ -35,7 +35,7 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("ls list", "`clusterctl get KIND`, such as `get nodes`"),
     ("system", "`clusterctl image prune` or `clusterctl cluster status`"),
     ("down", "`clusterctl delete -f FILE`"),
-    ("patch set autoscale expose annotate update", "`clusterctl edit WORKLOAD`"),
+    ("patch autoscale expose annotate update", "`clusterctl edit` or `clusterctl set image`"),
     ("stop start kill", "`clusterctl scale WORKLOAD --replicas N`"),
     ("inspect describe", "`clusterctl describe KIND NAME`"),
     ("stats", "`clusterctl top containers`"),
@@ -58,6 +58,7 @@ const COMMAND_HINTS: &[(&str, &str, &str)] = &[
     ("rollout", "restart", "use `clusterctl restart WORKLOAD`"),
     ("top", "*", "for a task's processes, use `clusterctl task processes TASK`"),
     ("explain", "*", "all fields are on one page: try `clusterctl explain | grep -A 5 FIELD`"),
+    ("set", "*", "only `set image` exists; for other fields, use `clusterctl edit WORKLOAD`"),
     ("diff", "*", "for a task's changed files, use `clusterctl task changes TASK`"),
     (
         "debug",
@@ -211,6 +212,8 @@ mod tests {
             ("drain node-1 --ignore-daemonsets", "leave it out"),
             ("create namespace shop", "namespace create NAME"),
             ("config use-context prod", "context use"),
+            ("patch deploy web", "set image"),
+            ("set env web A=b", "clusterctl edit"),
             ("status", "cluster status"),
             ("stats", "top containers"),
             ("commit box-0 tools:2", "image commit"),

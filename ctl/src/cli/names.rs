@@ -79,7 +79,7 @@ mod tests {
                                 namespace label taint user token auth node join-token doctor";
 
     /// Placeholders of arguments that name nothing in a namespace.
-    const NOT_NAMESPACED: &str = "IMAGE NAME[:TAG] COMMAND PORT FILE";
+    const NOT_NAMESPACED: &str = "IMAGE [CONTAINER=]IMAGE NAME[:TAG] COMMAND PORT FILE";
 
     /// Arguments that their command qualifies, because their meaning depends on other words. See
     /// also `tests/namespaces`.

@@ -1,0 +1,164 @@
+//! `set image`: changes the images of a workload's containers, without a manifest.
+
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use dray_api::Object as _;
+use dray_api::manifest::Definition;
+use dray_client::{CallError, Client};
+use dray_proto::status::Reason;
+use dray_proto::v1::apply_result::Result as Applied;
+use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Template, Workload};
+
+use super::apply::request;
+use crate::error::{UsageError, bail_usage};
+use crate::output::text::dry_suffix;
+use crate::output::{Printer, enum_name};
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
+
+/// How often the workload is read and written, if others change it in between. A retry needs no
+/// pull, so it is quick enough to win.
+const WRITE_ATTEMPTS: u32 = 5;
+
+const EXAMPLES: &str = "\
+Examples:
+  # Roll out a new image in the main container, and wait until the tasks are ready
+  clusterctl set image shop shop:3
+
+  # Change two containers in one rolling update
+  clusterctl set image shop app=shop:3 proxy=caddy:2
+
+The exit code is 1 if the rollout fails. The next `apply` sets the manifest's image again. To roll
+out new content of the same tag, use `clusterctl image pull` and `clusterctl restart`.";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Change the image of a workload, by a rolling update
+    #[command(after_help = EXAMPLES)]
+    Image(ImageArgs),
+}
+
+#[derive(Debug, clap::Args)]
+struct ImageArgs {
+    /// Workload to update
+    workload: String,
+    /// New image of the main container, or of the named one
+    #[arg(required = true, value_name = "[CONTAINER=]IMAGE")]
+    images: Vec<String>,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Validate the request without making changes
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Runs `clusterctl set image`.
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let Command::Image(args) = &args.command;
+
+    let mut attempt = 1;
+    let response = loop {
+        match write(args, client, out).await {
+            Err(error) if attempt < WRITE_ATTEMPTS && is_conflict(&error) => attempt += 1,
+            written => break written?,
+        }
+    };
+
+    let name = &args.workload;
+    let change = enum_name::change(response.change());
+    out.line(format_args!("workload/{name} {change}{}", dry_suffix(args.dry_run)))?;
+    for warning in &response.warnings {
+        out.warning(format_args!("workload/{name}: {warning}"));
+    }
+
+    if args.wait.is_enabled() && !args.dry_run {
+        let goals = response.workload.iter().map(WaitGoal::after_apply).collect();
+        wait_until_ready(client, goals, out).await?;
+    }
+
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reads the workload, and applies it with the new images and the etag that it had.
+async fn write(
+    args: &ImageArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ApplyWorkloadResponse> {
+    let mut workload = Workload { status: None, ..client.get(&args.workload).await? };
+    let template = workload.spec.get_or_insert_default().template.get_or_insert_default();
+    for image in &args.images {
+        set_image(template, image)?;
+    }
+
+    let failure = format!("failed to update workload/{}", workload.name());
+    let options = ApplyRequest { validate_only: args.dry_run, ..Default::default() };
+    let results = request::send(client, [Definition::Workload(workload)], options, out).await;
+    match results.context(failure)?.pop() {
+        Some(Applied::Workload(response)) => Ok(response),
+        _ => anyhow::bail!("the scheduler's response has no workload"),
+    }
+}
+
+fn is_conflict(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<CallError>().is_some_and(|error| error.has_reason(Reason::EtagMismatch))
+}
+
+/// Applies one `[CONTAINER=]IMAGE` argument.
+fn set_image(template: &mut Template, argument: &str) -> Result<(), UsageError> {
+    let mut containers: Vec<_> =
+        template.containers.iter_mut().chain(&mut template.init_containers).collect();
+    let names: Vec<String> = containers.iter().map(|container| container.name.clone()).collect();
+
+    let (index, image) = match argument.split_once('=') {
+        Some((name, image)) => (names.iter().position(|other| other == name), image),
+        None => (Some(0), argument),
+    };
+    let Some(container) = index.and_then(|index| containers.get_mut(index)) else {
+        bail_usage!(
+            "{argument:?} names no container of the workload, which has {}",
+            names.join(", ")
+        );
+    };
+
+    container.image = image.into();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use dray_proto::v1::Container;
+
+    use super::*;
+
+    #[test]
+    fn image_is_for_the_main_container_unless_one_is_named() {
+        let container = |name: &str| Container { name: name.into(), ..Default::default() };
+        let mut template = Template {
+            init_containers: vec![container("setup")],
+            containers: vec![container("app"), container("proxy")],
+            ..Default::default()
+        };
+
+        set_image(&mut template, "shop:3").unwrap();
+        set_image(&mut template, "setup=tools:1").unwrap();
+        let all = template.containers.iter().chain(&template.init_containers);
+        assert_eq!(
+            all.map(|one| one.image.as_str()).collect::<Vec<_>>(),
+            ["shop:3", "", "tools:1"]
+        );
+
+        let error = set_image(&mut template, "db=redis:7").unwrap_err();
+        assert!(error.to_string().ends_with("has app, proxy, setup"), "{error}");
+    }
+}
