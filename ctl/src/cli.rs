@@ -527,6 +527,8 @@ mod tests {
             "migrate redis-0 --copy-timeout 500us",
             "drain node-1 --wait --no-wait",
             "rebalance --max-migrations 0",
+            "apply -f a.yaml -l app=shop",
+            "apply -f a.yaml --prune --selector=",
             "delete --selector=",
             "delete -f a.yaml -l app=shop",
             "get tasks -w --sort-by .node",

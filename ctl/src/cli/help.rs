@@ -121,6 +121,7 @@ const FLAG_HINTS: &[(&str, &str)] = &[
     ),
     ("--token", "set DRAY_TOKEN, or give `join` its token on standard input: `ps` shows arguments"),
     ("--grace-period", "set `terminationGracePeriod` in the manifest"),
+    ("--remove-orphans", "use `apply --prune`"),
     ("--kubeconfig", "set DRAY_CONFIG; see `clusterctl context --help`"),
     (
         "-p --publish",

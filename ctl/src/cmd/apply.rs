@@ -5,6 +5,7 @@
 
 pub(super) mod project;
 mod project_volumes;
+mod prune;
 pub(super) mod request;
 
 use std::process::ExitCode;
@@ -12,20 +13,23 @@ use std::process::ExitCode;
 use dray_api::Object as _;
 use dray_client::Client;
 use dray_compose::Project;
+use dray_model::selector::Selector;
 use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Change, ObjectResult, Workload};
 use project::BuildPolicy;
+use prune::PruneScope;
 use request::apply_manifests;
 
 use super::style;
 use crate::connection::Connection;
+use crate::deletion::{parse_selector, wait_until_deleted};
 use crate::manifest::{self, ComposeArgs, Manifest, ManifestProblems, Manifests};
 use crate::object::{self, Object};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, enum_name};
 use crate::render::diff;
 use crate::render::secret::Stored;
-use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready, with_timeout};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,6 +45,9 @@ Examples:
   # Preview the changes
   clusterctl apply -f redis.yaml --dry-run --diff
 
+  # Also delete the workloads with the label app=shop that are no longer in the files
+  clusterctl apply -f manifests/ --prune -l app=shop
+
   # Apply manifests from stdin
   cat *.yaml | clusterctl apply -f -
 
@@ -48,7 +55,10 @@ Examples:
   clusterctl apply -f compose.yaml --profile backup
 
 Missing images are pulled first. If any manifest is invalid or a pull fails, nothing is changed.
-Run `clusterctl explain` to see all manifest fields.";
+Run `clusterctl explain` to see all manifest fields.
+
+--prune deletes only workloads, and keeps their volumes. It looks in the namespaces of the files'
+workloads, once those are ready. Check first with --dry-run.";
 
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -62,6 +72,13 @@ pub(crate) struct Args {
     /// Print a diff of the changes
     #[arg(long)]
     diff: bool,
+    /// Delete the workloads of -l, or of the Compose project, that aren't in the files
+    #[arg(long)]
+    prune: bool,
+    /// Label selector for --prune, which all of the files' workloads must match
+    #[arg(short = 'l', long, value_name = "LABELS", requires = "prune")]
+    #[arg(value_parser = parse_selector)]
+    selector: Option<Selector>,
     #[command(flatten)]
     wait: WaitFlags,
     /// Output format
@@ -118,6 +135,9 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let mut manifests = manifest::load(&args.files, &args.compose, connection)?;
+    let prune_scope =
+        if args.prune { Some(PruneScope::of(&manifests, args.selector.as_ref())?) } else { None };
+
     let client = connection.client()?;
     project::prepare(&client, &mut manifests, args.build_policy(), out).await?;
 
@@ -140,11 +160,39 @@ pub(crate) async fn run(
             .await?;
     }
 
+    if let Some(scope) = &prune_scope {
+        prune(args, scope, &client, out).await?;
+    }
+
     if let Some(Project { name, .. }) = manifests.project.as_ref().filter(|_| !args.dry_run) {
         out.note(format_args!("run `clusterctl -n {name} get tasks` to see the project's tasks"));
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+async fn prune(
+    args: &Args,
+    scope: &PruneScope,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let pruned = scope.prune(client, args.dry_run).await?;
+    for name in &pruned.names {
+        let line = format!("workload/{name} pruned{}", dry_suffix(args.dry_run));
+        if args.output.is_human_readable() {
+            out.line(line)?;
+        } else {
+            out.note(line);
+        }
+    }
+
+    if args.wait.is_enabled() && !args.dry_run {
+        let gone = async |out: &mut Printer| wait_until_deleted(client, &pruned, out).await;
+        with_timeout(client, "waiting for the deletion", out, gone).await?;
+    }
+
+    Ok(())
 }
 
 /// Runs `clusterctl diff`. Exits with 0 if nothing would change, 1 if something would, and 2 on

@@ -1,0 +1,104 @@
+//! `apply --prune`: deletes the workloads that are no longer in the files. It deletes no other kind
+//! of object, and never a volume.
+
+use std::collections::BTreeSet;
+
+use dray_api::Object as _;
+use dray_client::{Client, Selection};
+use dray_compose::PROJECT_LABEL;
+use dray_model::namespace;
+use dray_model::selector::Selector;
+use dray_proto::v1::Workload;
+
+use crate::deletion::{DeleteOptions, delete_quietly};
+use crate::error::bail_usage;
+use crate::manifest::Manifests;
+use crate::object::{ObjectKind, ObjectSelection, workload_status};
+
+/// Which workloads may be pruned.
+#[derive(Debug)]
+pub(super) struct PruneScope {
+    labels: String,
+    namespaces: BTreeSet<String>,
+    /// The workloads of the files, also those of inactive Compose profiles.
+    kept: BTreeSet<String>,
+}
+
+impl PruneScope {
+    /// Returns the workloads that match `selector` in the namespaces of the manifests' workloads,
+    /// or else those of the Compose project.
+    ///
+    /// # Errors
+    /// Fails without either scope, and if the selector doesn't describe the manifests.
+    pub(super) fn of(
+        manifests: &Manifests,
+        selector: Option<&Selector>,
+    ) -> anyhow::Result<PruneScope> {
+        let mut kept: BTreeSet<String> =
+            manifests.workloads().map(|one| one.name().into()).collect();
+        if kept.is_empty() {
+            bail_usage!("--prune needs a workload in the files; to delete all, use `delete -l`");
+        }
+
+        let (labels, namespaces) = match (selector, &manifests.project) {
+            (Some(selector), _) => {
+                check_selects_all(selector, manifests)?;
+                (selector.to_string(), kept.iter().map(|name| namespace::of(name).into()).collect())
+            }
+            (None, Some(project)) => {
+                (format!("{PROJECT_LABEL}={}", project.name), [project.name.clone()].into())
+            }
+            (None, None) => bail_usage!(
+                "--prune needs -l with labels that all of the files' workloads have, as in \
+                 `--prune -l app=shop`"
+            ),
+        };
+
+        if let Some(project) = &manifests.project {
+            kept.extend(
+                project.inactive.iter().map(|name| namespace::qualify(name, &project.name)),
+            );
+        }
+
+        Ok(PruneScope { labels, namespaces, kept })
+    }
+
+    /// Starts to delete the workloads that the files lack, and returns them.
+    pub(super) async fn prune(
+        &self,
+        client: &Client,
+        dry_run: bool,
+    ) -> anyhow::Result<ObjectSelection> {
+        let mut names = Vec::new();
+        for namespace in &self.namespaces {
+            let selection = Selection::labels(&self.labels).in_namespace(namespace);
+            for workload in client.list::<Workload>(&selection).await? {
+                if !self.kept.contains(workload.name()) && !workload_status(&workload).deleting {
+                    names.push(workload.name().to_owned());
+                }
+            }
+        }
+
+        let pruned = ObjectSelection { kind: ObjectKind::Workload, names };
+        let options =
+            DeleteOptions { dry_run, volumes: false, force: false, ignore_not_found: true };
+        delete_quietly(client, &pruned, options).await?;
+
+        Ok(pruned)
+    }
+}
+
+/// Refuses a selector that is meant for other files, and so would prune all of their workloads.
+fn check_selects_all(selector: &Selector, manifests: &Manifests) -> anyhow::Result<()> {
+    for workload in manifests.workloads() {
+        if !selector.selects_by(|key| workload.metadata().labels.get(key).cloned()) {
+            bail_usage!(
+                "workload/{} doesn't match the selector {selector}; --prune needs labels that all \
+                 of the files' workloads have",
+                workload.name()
+            );
+        }
+    }
+
+    Ok(())
+}
