@@ -123,10 +123,6 @@ const FLAG_HINTS: &[(&str, &str)] = &[
     ("--grace-period", "set `terminationGracePeriod` in the manifest"),
     ("--remove-orphans", "use `apply --prune`"),
     ("--kubeconfig", "set DRAY_CONFIG; see `clusterctl context --help`"),
-    (
-        "-p --publish",
-        "use `ports: [{ port: 80, publish: 8080 }]` in a manifest, or `clusterctl port-forward`",
-    ),
 ];
 
 /// Replaces clap's guess by the equivalent, if the error is about a command or flag of kubectl or

@@ -1,9 +1,9 @@
 //! `run`: runs a single task from an image, attached to the terminal like `docker run`.
 //!
-//! The task is a job, and its output continues across migrations. With `-i` or `-t`, the container
-//! only sleeps and the command runs through `exec`, so that no output is missed and stdin can be
-//! closed. If `-d` is also set, the container's main process gets stdin and the TTY instead, for
-//! use with `attach`.
+//! The task is a job, or a service with `--restart always`. Its output continues across migrations.
+//! With `-i` or `-t`, the container only sleeps and the command runs through `exec`, so that no
+//! output is missed and stdin can be closed. If `-d` is also set, the container's main process gets
+//! stdin and the TTY instead, for use with `attach`.
 
 mod docker;
 
@@ -12,6 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use docker::Mount;
 use dray_api::Object;
 use dray_api::manifest::Definition;
 use dray_client::{CallError, Client, Selection, WatchEvent};
@@ -26,7 +27,7 @@ use dray_proto::v1::{
 
 use super::{EXIT_INTERRUPTED, apply};
 use crate::deletion;
-use crate::error::bail_usage;
+use crate::error::{UsageError, bail_usage};
 use crate::object::{ObjectKind, ObjectSelection, status_message};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
@@ -61,6 +62,12 @@ Examples:
   # Run in the background, and follow with `clusterctl logs -f import-0`
   clusterctl run -d --name import shop:2 import-orders
 
+  # Run a server that restarts, keeps its data, and is reachable on port 16379 of every node
+  clusterctl run -d --name cache --restart always -p 16379:6379 -v data:/data redis:7
+
+A volume belongs to the workload, and outlives it: the next run with the same --name gets its data.
+`on-failure` restarts at most 3 times, unless you give N.
+
 Everything after IMAGE replaces the image's default arguments. clusterctl exits with the container's
 exit code. Ctrl-C stops and deletes the container. Without --rm, -i or -t, the logs of a container
 that exits are kept for 24 hours (`clusterctl logs NAME-0`).";
@@ -89,10 +96,15 @@ pub(crate) struct Args {
     /// CPU limit, such as 500m or 2
     #[arg(long, value_name = "NUMBER")]
     cpus: Option<CpuMillis>,
-    /// Bind mount a node directory into the container. The node's configuration must allow the
-    /// directory
-    #[arg(short, long, value_name = "PATH:PATH[:ro]", value_parser = host_path)]
-    volume: Vec<wire::HostPath>,
+    /// Publish a port on every node, as PORT or NODE_PORT:PORT, with /udp for UDP
+    #[arg(short, long, value_name = "PORTS", value_parser = docker::parse_port)]
+    publish: Vec<wire::Port>,
+    /// Mount a volume (NAME:PATH), or a directory that the node allows (/DIR:PATH)
+    #[arg(short, long, value_name = "SOURCE:PATH[:ro]", value_parser = docker::parse_mount)]
+    volume: Vec<Mount>,
+    /// When to restart the container: no, on-failure[:N] or always
+    #[arg(long, value_name = "POLICY", default_value = "no", value_parser = docker::parse_restart)]
+    restart: wire::RestartPolicy,
     /// Working directory inside the container
     #[arg(short, long, value_name = "PATH")]
     workdir: Option<String>,
@@ -113,13 +125,55 @@ pub(crate) struct Args {
     tty: bool,
     /// Image to run
     #[arg(value_name = "IMAGE")]
-    image: String,
+    image_or_name: String,
+    /// Image to run, as in kubectl: the first argument is then the workload's name
+    #[arg(long, value_name = "IMAGE", conflicts_with = "name")]
+    image: Option<String>,
     /// Command and arguments, overriding the image's default
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 impl Args {
+    fn image(&self) -> &str {
+        self.image.as_deref().unwrap_or(&self.image_or_name)
+    }
+
+    fn name(&self) -> Option<&str> {
+        if self.image.is_some() { Some(&self.image_or_name) } else { self.name.as_deref() }
+    }
+
+    fn is_service(&self) -> bool {
+        self.restart.mode() == RestartMode::Always
+    }
+
+    /// Refuses flags that contradict each other.
+    fn check(&self) -> Result<(), UsageError> {
+        if self.is_service() && self.rm {
+            bail_usage!("--rm can't remove a container that always restarts");
+        }
+        if self.is_service() && !self.detach {
+            bail_usage!("--restart always requires -d, because the container never finishes");
+        }
+        if self.is_interactive() && self.restart.mode() != RestartMode::Never {
+            bail_usage!("with -i and -t, --restart requires -d");
+        }
+
+        let has_volume = self.volume.iter().any(|mount| matches!(mount, Mount::Volume(_)));
+        if has_volume && self.name().is_none() {
+            bail_usage!(
+                "a volume requires --name: it belongs to the workload, and only a later run with \
+                 the same name gets its data"
+            );
+        }
+
+        if self.image.is_some() && self.command.first().is_some_and(|word| word == "--command") {
+            bail_usage!("instead of --command, use --entrypoint COMMAND");
+        }
+
+        Ok(())
+    }
+
     /// Whether this is an attached `run -i` or `-t`, in which the container only sleeps and the
     /// user's command runs through `exec`.
     fn is_interactive(&self) -> bool {
@@ -134,7 +188,10 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let name = qualify(&args.name.clone().unwrap_or_else(|| generate_name(&args.image)), namespace);
+    args.check()?;
+
+    let name = args.name().map_or_else(|| generate_name(args.image()), String::from);
+    let name = qualify(&name, namespace);
     if client.get::<Workload>(&name).await.is_ok() {
         bail_usage!(
             "workload {name} already exists; choose another --name, or run `clusterctl delete {}`",
@@ -265,7 +322,7 @@ async fn wait_until_started(
     loop {
         let WatchEvent::Updated(task) = tasks.next().await? else { continue };
         match task.phase() {
-            TaskPhase::Running | TaskPhase::Exited => return Ok(Ok(())),
+            TaskPhase::Running | TaskPhase::Exited | TaskPhase::BackOff => return Ok(Ok(())),
             TaskPhase::Failed => return Ok(Err(task.message)),
             _ => waiting.set_message(out, status_message(&task)),
         }
@@ -293,9 +350,9 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
     };
 
     let idle = args.is_interactive();
-    let container = wire::Container {
+    let mut container = wire::Container {
         name: "main".into(),
-        image: args.image.clone(),
+        image: args.image().into(),
         image_pull_policy: args.pull.into(),
         stdin: args.stdin && args.detach,
         tty: args.tty && args.detach,
@@ -308,19 +365,30 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         env: docker::environment(&args.env_file, &args.env)?,
         working_dir: args.workdir.clone().unwrap_or_default(),
         user: args.user.clone().unwrap_or_default(),
-        host_paths: args.volume.clone(),
+        ports: args.publish.clone(),
         resources: Some(wire::Resources { requests: None, limits: Some(limits) }),
         ..Default::default()
     };
 
-    let restart = wire::RestartPolicy { mode: RestartMode::Never.into(), ..Default::default() };
+    for mount in &args.volume {
+        match mount {
+            Mount::Volume(volume) => container.volumes.push(volume.clone()),
+            Mount::HostPath(path) => container.host_paths.push(path.clone()),
+        }
+    }
+
     let template = wire::Template {
         containers: vec![container],
-        restart: Some(restart),
+        restart: Some(args.restart),
         // PID 1 ignores signals for which it has no handler, so `sleep` needs SIGKILL.
         stop_signal: if idle { "KILL".into() } else { String::new() },
         ..Default::default()
     };
+
+    if args.is_service() {
+        let r#type = WorkloadType::Service.into();
+        return Ok(wire::WorkloadSpec { r#type, template: Some(template), ..Default::default() });
+    }
 
     // An attached client deletes the job itself, after it has read the exit code.
     let ttl = if args.rm && args.detach { Duration::ZERO } else { FINISHED_JOB_TTL };
@@ -339,13 +407,6 @@ fn pull_policy(text: &str) -> Result<PullPolicy, &'static str> {
         "never" => Ok(PullPolicy::Never),
         _ => Err("must be missing, always or never"),
     }
-}
-
-fn host_path(text: &str) -> Result<wire::HostPath, String> {
-    let (path, rest) = text.split_once(':').ok_or("must be NODE_PATH:CONTAINER_PATH[:ro]")?;
-    let (mount_path, read_only) =
-        rest.strip_suffix(":ro").map_or((rest, false), |path| (path, true));
-    Ok(wire::HostPath { path: path.into(), mount_path: mount_path.into(), read_only })
 }
 
 /// Generates a workload name from the image name and a random suffix.
@@ -373,12 +434,49 @@ mod tests {
         }
     }
 
+    fn parse(line: &str) -> anyhow::Result<Args> {
+        let command = <Args as clap::Args>::augment_args(clap::Command::new("run"));
+        let matches = command.try_get_matches_from(line.split(' '))?;
+        let args = <Args as clap::FromArgMatches>::from_arg_matches(&matches)?;
+        args.check()?;
+        Ok(args)
+    }
+
     #[test]
-    fn parses_docker_volume_syntax() {
-        let path =
-            |read_only| wire::HostPath { path: "/a".into(), mount_path: "/b".into(), read_only };
-        assert_eq!(host_path("/a:/b"), Ok(path(false)));
-        assert_eq!(host_path("/a:/b:ro"), Ok(path(true)));
-        assert!(host_path("/a").is_err());
+    fn first_argument_is_the_name_if_a_flag_has_the_image() {
+        for line in ["run tmp --image=busybox:1 -- echo hi", "run --name tmp busybox:1 echo hi"] {
+            let args = parse(line).unwrap();
+            assert_eq!((args.name(), args.image()), (Some("tmp"), "busybox:1"), "{line}");
+            assert_eq!(args.command, ["echo", "hi"], "{line}");
+        }
+    }
+
+    #[test]
+    fn only_a_container_that_always_restarts_is_a_service() {
+        for (restart, kind, mode, retries) in [
+            ("Never", WorkloadType::Job, RestartMode::Never, None),
+            ("on-failure:5", WorkloadType::Job, RestartMode::OnFailure, Some(5)),
+            ("unless-stopped", WorkloadType::Service, RestartMode::Always, None),
+        ] {
+            let spec = spec(&parse(&format!("run -d --restart {restart} app")).unwrap()).unwrap();
+            let policy = spec.template.as_ref().unwrap().restart.unwrap();
+
+            assert_eq!((spec.r#type(), policy.mode(), policy.retries), (kind, mode, retries));
+            assert_eq!(spec.job.is_some(), kind == WorkloadType::Job);
+        }
+    }
+
+    #[test]
+    fn contradictory_flags_are_refused() {
+        for (line, problem) in [
+            ("run --restart always app", "requires -d"),
+            ("run -d --rm --restart always app", "--rm"),
+            ("run -it --restart on-failure app", "-i and -t"),
+            ("run -v data:/data app", "requires --name"),
+            ("run tmp --image app --command -- sh", "--entrypoint"),
+        ] {
+            let error = parse(line).unwrap_err();
+            assert!(error.to_string().contains(problem), "{line}: {error}");
+        }
     }
 }

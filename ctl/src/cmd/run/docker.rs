@@ -4,9 +4,90 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use dray_model::resources::{MemoryBytes, QuantityError};
-use dray_proto::v1::EnvVar;
+use dray_proto::v1::{EnvVar, HostPath, Port, Protocol, RestartMode, RestartPolicy, VolumeMount};
 
 use crate::env_var::parse_env_var;
+
+/// The disk space that a volume reserves. Docker reserves none, so this is as little as for the
+/// volumes of a Compose file.
+const VOLUME_RESERVE: &str = "256Mi";
+
+/// A value of `--volume`.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Mount {
+    Volume(VolumeMount),
+    HostPath(HostPath),
+}
+
+/// Parses `NAME:PATH` or `/DIR:PATH`, each with an optional `:ro` or `:rw`.
+pub(super) fn parse_mount(text: &str) -> Result<Mount, &'static str> {
+    let (source, mount_path, read_only) = match text.split(':').collect::<Vec<_>>()[..] {
+        [source, path] | [source, path, "rw"] => (source, path.to_owned(), false),
+        [source, path, "ro"] => (source, path.to_owned(), true),
+        _ => return Err("must be NAME:PATH or /DIR:PATH, optionally with :ro"),
+    };
+
+    if source.starts_with('/') {
+        return Ok(Mount::HostPath(HostPath { path: source.into(), mount_path, read_only }));
+    }
+    if source.starts_with('.') || source.contains('/') {
+        return Err(
+            "a directory is on the node, and needs an absolute path; to copy local files, \
+                    use `clusterctl cp`",
+        );
+    }
+
+    Ok(Mount::Volume(VolumeMount {
+        name: source.into(),
+        mount_path,
+        read_only,
+        from_image: true,
+        reserve: VOLUME_RESERVE.into(),
+        ..Default::default()
+    }))
+}
+
+/// Parses `[NODE_PORT:]PORT[/tcp|/udp]`. A single port is published under its own number.
+pub(super) fn parse_port(text: &str) -> Result<Port, &'static str> {
+    let (ports, protocol) = match text.split_once('/') {
+        None => (text, Protocol::Tcp),
+        Some((ports, "tcp")) => (ports, Protocol::Tcp),
+        Some((ports, "udp")) => (ports, Protocol::Udp),
+        Some(_) => return Err("the protocol must be tcp or udp"),
+    };
+
+    let (publish, port) = ports.split_once(':').unwrap_or((ports, ports));
+    let (Ok(publish @ 1..), Ok(port @ 1..)) = (publish.parse::<u16>(), port.parse::<u16>()) else {
+        return Err(
+            "must be PORT or NODE_PORT:PORT, each from 1 to 65535; a port is published on \
+                    all addresses, so for this machine only, use `clusterctl port-forward`",
+        );
+    };
+
+    Ok(Port {
+        port: port.into(),
+        publish: Some(publish.into()),
+        protocol: protocol.into(),
+        ..Default::default()
+    })
+}
+
+/// Parses a restart policy of Docker or of kubectl.
+pub(super) fn parse_restart(text: &str) -> Result<RestartPolicy, &'static str> {
+    const EXPECTED: &str = "must be no, on-failure, on-failure:N or always";
+
+    let (mode, retries) = match text.to_ascii_lowercase().as_str() {
+        "no" | "never" => (RestartMode::Never, None),
+        "always" | "unless-stopped" => (RestartMode::Always, None),
+        "on-failure" | "onfailure" => (RestartMode::OnFailure, None),
+        other => {
+            let retries = other.strip_prefix("on-failure:").and_then(|count| count.parse().ok());
+            (RestartMode::OnFailure, Some(retries.ok_or(EXPECTED)?))
+        }
+    };
+
+    Ok(RestartPolicy { mode: mode.into(), retries, ..Default::default() })
+}
 
 /// Parses a memory size in manifest units (`64Mi`, `64M`) or Docker's binary units (`64m`, `2g`,
 /// `512mb`).
@@ -64,6 +145,31 @@ mod tests {
             assert_eq!(parse_memory(text).unwrap(), MemoryBytes(bytes), "{text}");
         }
         assert!(parse_memory("64x").is_err());
+    }
+
+    #[test]
+    fn source_of_a_mount_is_a_directory_if_it_is_absolute() {
+        let path = |read_only| HostPath { path: "/a".into(), mount_path: "/b".into(), read_only };
+        assert_eq!(parse_mount("/a:/b"), Ok(Mount::HostPath(path(false))));
+        assert_eq!(parse_mount("/a:/b:ro"), Ok(Mount::HostPath(path(true))));
+
+        let Ok(Mount::Volume(volume)) = parse_mount("data:/b:ro") else { panic!("no volume") };
+        assert!(volume.name == "data" && volume.mount_path == "/b" && volume.read_only);
+
+        for wrong in ["/a", "./a:/b", "a/b:/c", "a:/b:z"] {
+            assert!(parse_mount(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn parses_published_ports() {
+        let parse = |text| parse_port(text).map(|one| (one.publish, one.port, one.protocol()));
+        assert_eq!(parse("8080:80"), Ok((Some(8080), 80, Protocol::Tcp)));
+        assert_eq!(parse("53/udp"), Ok((Some(53), 53, Protocol::Udp)));
+
+        for wrong in ["0", "127.0.0.1:80:80", "80/sctp", "70000:80"] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
     }
 
     #[test]
