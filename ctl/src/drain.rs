@@ -1,17 +1,20 @@
 //! Migrates all tasks off a node, after printing which tasks can migrate and what blocks
 //! the others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use dray_api::Object as _;
-use dray_client::{Client, Selection, WatchEvent, request_id};
+use dray_api::wait::Verdict;
+use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy, Selection, request_id};
+use dray_proto::status::Reason;
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::{
     BlockedTask, DrainMethod, DrainNodeRequest, DrainNodeResponse, Event, Liveness, Migration,
-    MigrationPhase, Node, Task, TaskPhase,
+    MigrationPhase, Node, WaitNodeRequest,
 };
 
 use crate::connections;
@@ -19,11 +22,14 @@ use crate::output::migration::{is_finished, migration_stats, reason};
 use crate::output::progress::{Spinner, current_activity};
 use crate::output::text::{bytes, dry_suffix, manifest_duration};
 use crate::output::{Printer, enum_name, table};
-use crate::wait::{EXIT_INTERRUPTED, WaitFlags, unless_interrupted, with_timeout};
+use crate::wait::{EXIT_INTERRUPTED, WaitFlags, WatchCache, unless_interrupted, with_timeout};
 
-/// Interval for asking the scheduler again which tasks a drain can still migrate, while no
-/// migration is in progress.
-const PLAN_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The node's condition that says whether a drain is complete.
+const DRAINED: &str = "Drained";
+
+/// How long one `WaitNode` call lasts. It is below the client's `ATTEMPT_TIMEOUT`, so that a
+/// scheduler that hangs is noticed.
+const WAIT_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval for checking whether connections from outside the cluster are still routed through a
 /// drained node.
@@ -62,6 +68,11 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
+
+    // The watch starts first, so that it tells this drain's migrations from earlier ones.
+    let waits = options.wait.is_enabled() && !options.dry_run;
+    let departures = if waits { Some(Departures::open(client, node).await?) } else { None };
+
     let plan = drain(client, node, options.deadline, options.dry_run).await?;
     show(out, node, &plan, options.dry_run)?;
 
@@ -75,13 +86,12 @@ pub(crate) async fn run(
         });
     }
 
-    if !options.wait.is_enabled() {
-        return Ok(ExitCode::SUCCESS);
-    }
+    let Some(departures) = departures else { return Ok(ExitCode::SUCCESS) };
 
     let what = format!("waiting for node/{node} (still draining)");
-    let emptied =
-        with_timeout(client, &what, out, async |out| until_empty(client, node, &plan, out).await);
+    let emptied = with_timeout(client, &what, out, async |out| {
+        until_empty(client, node, &plan, departures, out).await
+    });
     let Some(DrainOutcome { remaining, lost }) = unless_interrupted(emptied).await? else {
         out.note(still_draining_note(node));
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
@@ -224,238 +234,160 @@ struct DrainOutcome {
     lost: Vec<String>,
 }
 
-/// Waits until every task has either left the draining node or turned out to be impossible to
-/// migrate.
+/// Shows the progress of a drain until the node's `Drained` condition is met or has failed.
 async fn until_empty(
     client: &Client,
     node: &str,
     plan: &DrainNodeResponse,
+    mut departures: Departures<'_>,
     out: &mut Printer,
 ) -> anyhow::Result<DrainOutcome> {
-    let mut tasks = client.watch(Selection::default()).await?;
-    let mut migrations = client.watch(Selection::default()).await?;
-    let mut polls = tokio::time::interval(PLAN_POLL_INTERVAL);
-    polls.reset();
-
-    let mut drain = DrainTracker::new(node, &plan.blocked);
+    let mut nodes = WatchCache::<Node>::open(client, Selection::any_of("name", [node])).await?;
+    let mut ending = pin!(wait_for_end(client, node));
+    let mut ended = None;
     let mut waiting = Spinner::new(out);
+
     loop {
-        // Cancel-safe: `next` holds no change across an await, and a due tick stays due.
-        let is_due = tokio::select! {
-            change = tasks.next() => { drain.task(change?); false }
-            change = migrations.next() => {
-                if let Some(text) = drain.migration(change?) {
-                    waiting.print_above(out, &text);
-                }
-                false
-            }
-            _ = polls.tick() => true,
-        };
-
-        if drain.is_idle() && (is_due || drain.pending_count() == 0) {
-            let plan = refresh_plan(client, node).await?;
-            drain.blocked = names(&plan.blocked);
-            if plan.migrating.is_empty() {
-                let is_lost = client.get::<Node>(node).await?.liveness() == Liveness::Lost;
-                let lost = if is_lost { drain.unmigrated() } else { Vec::new() };
-                return Ok(DrainOutcome { remaining: plan.blocked, lost });
-            }
+        for line in departures.take_finished() {
+            waiting.print_above(out, &line);
         }
 
-        if drain.is_synced() {
-            waiting.set_message_quietly(out, drain.progress());
+        // The watch may deliver the end of the last migration after the wait has returned.
+        let active = departures.active();
+        if active.is_none()
+            && let Some(end) = ended
+        {
+            return Ok(departures.outcome(plan, end));
+        }
+
+        if let Some(text) = nodes.objects.get(node).and_then(|node| progress(node, active)) {
+            waiting.set_message_quietly(out, text);
+        }
+
+        // Cancel-safe: `ending` outlives the loop, and a cache holds no change across an await.
+        tokio::select! {
+            end = &mut ending, if ended.is_none() => ended = Some(end?),
+            changed = nodes.changed() => changed?,
+            changed = departures.migrations.changed() => changed?,
         }
     }
 }
 
-/// Fetches which tasks a drain would still migrate and which are blocked, with a dry-run drain
-/// request. Fails if the node has been uncordoned.
-async fn refresh_plan(client: &Client, node: &str) -> anyhow::Result<DrainNodeResponse> {
-    if !client.get::<Node>(node).await?.draining {
-        let uncordons = Selection::filter(format!("object=node/{node},reason=Uncordoned"));
-        let events = client.list::<Event>(&uncordons).await?;
-        let uncordon = events.iter().max_by_key(|event| event.index);
-        let user = uncordon
-            .filter(|event| !event.by.is_empty())
-            .map_or("an unknown user", |event| &event.by);
-        anyhow::bail!("drain of node/{node} was canceled: the node was uncordoned by {user}");
-    }
-    drain(client, node, None, true).await
-}
-
-fn names(blocked: &[BlockedTask]) -> BTreeSet<String> {
-    blocked.iter().map(|blocked| blocked.task.clone()).collect()
-}
-
-/// The progress of a drain, built from the task and migration watches.
+/// How a drain has ended.
 #[derive(Default)]
-struct DrainTracker<'a> {
-    node: &'a str,
-    /// Tasks that can't be migrated.
-    blocked: BTreeSet<String>,
-    /// Tasks that are running or about to run on the node.
-    on_node: BTreeMap<String, TaskPhase>,
-    /// Tasks that were running on the draining node and have since been assigned to another node,
-    /// by live migration or otherwise.
-    reassigned: BTreeSet<String>,
-    /// Tasks that migrated off the node successfully.
+struct DrainEnd {
+    blocked: Vec<BlockedTask>,
+    is_node_lost: bool,
+}
+
+/// Waits for the `Drained` condition. If that fails, asks the cluster what is left on the node.
+///
+/// # Errors
+/// Fails if the node has been uncordoned.
+async fn wait_for_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
+    // `--timeout` also limits each call, which must not be what reports it.
+    let timeout =
+        client.wait_limit().map_or(WAIT_CALL_TIMEOUT, |limit| WAIT_CALL_TIMEOUT.min(limit / 2));
+    let request = WaitNodeRequest {
+        name: node.into(),
+        condition: DRAINED.into(),
+        timeout: dray_proto::time::duration(timeout),
+    };
+    let wait = async |channel| NodeServiceClient::new(channel).wait_node(request.clone()).await;
+
+    loop {
+        match client.call_with(RetryPolicy::UntilTimeout, Some(ATTEMPT_TIMEOUT), wait).await {
+            Ok(_) => return Ok(DrainEnd::default()),
+            Err(error) if error.has_reason(Reason::WaitTimeout) => continue,
+            Err(error) if error.has_reason(Reason::ConditionFailed) => {}
+            Err(error) => return Err(error.into()),
+        }
+
+        let found: Node = client.get(node).await?;
+        if !found.draining {
+            let user = uncordoned_by(client, node).await?;
+            anyhow::bail!("drain of node/{node} was canceled: the node was uncordoned by {user}");
+        }
+
+        // The condition names only the first few blocked tasks, and a blocker may be gone by now.
+        let plan = drain(client, node, None, true).await?;
+        let is_node_lost = found.liveness() == Liveness::Lost;
+        if is_node_lost || plan.migrating.is_empty() {
+            return Ok(DrainEnd { blocked: plan.blocked, is_node_lost });
+        }
+    }
+}
+
+async fn uncordoned_by(client: &Client, node: &str) -> anyhow::Result<String> {
+    let uncordons = Selection::filter(format!("object=node/{node},reason=Uncordoned"));
+    let events = client.list::<Event>(&uncordons).await?;
+    let user = events.into_iter().max_by_key(|event| event.index).map(|event| event.by);
+    Ok(user.filter(|user| !user.is_empty()).unwrap_or_else(|| "an unknown user".into()))
+}
+
+/// Returns what the `Drained` condition waits for, and what the active migration is doing.
+fn progress(node: &Node, active: Option<&Migration>) -> Option<String> {
+    let Verdict::Pending(message) = Verdict::from(node.condition(DRAINED)?) else { return None };
+    match active.and_then(current_activity) {
+        Some(activity) => Some(format!("{message}: {activity}")),
+        None => Some(message),
+    }
+}
+
+/// The migrations off a node.
+struct Departures<'a> {
+    migrations: WatchCache<'a, Migration>,
+    /// The finished migrations that have been printed, or that predate the drain.
+    known: BTreeSet<String>,
+    /// The tasks that have migrated during the drain.
     migrated: BTreeSet<String>,
-    /// Migrations from and to the node, by name.
-    migrations: BTreeMap<String, Migration>,
-    tasks_synced: bool,
-    migrations_synced: bool,
 }
 
-impl DrainTracker<'_> {
-    fn new<'a>(node: &'a str, blocked: &[BlockedTask]) -> DrainTracker<'a> {
-        DrainTracker { node, blocked: names(blocked), ..Default::default() }
+impl<'a> Departures<'a> {
+    async fn open(client: &'a Client, node: &str) -> Result<Departures<'a>, CallError> {
+        let migrations = WatchCache::open(client, Selection::any_of("source", [node])).await?;
+        let finished = migrations.objects.iter().filter(|(_, migration)| is_finished(migration));
+        let known = finished.map(|(name, _)| name.clone()).collect();
+        Ok(Departures { migrations, known, migrated: BTreeSet::new() })
     }
 
-    fn task(&mut self, change: WatchEvent<Task>) {
-        match change {
-            WatchEvent::Updated(task)
-                if task.node == self.node && !task.pinned && !is_terminated(task.phase()) =>
-            {
-                self.on_node.insert(task.name().into(), task.phase());
+    fn active(&self) -> Option<&Migration> {
+        self.migrations.objects.values().find(|migration| !is_finished(migration))
+    }
+
+    /// Returns a line for each migration that has finished since the last call.
+    fn take_finished(&mut self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (name, migration) in &self.migrations.objects {
+            if !is_finished(migration) || !self.known.insert(name.clone()) {
+                continue;
             }
-            WatchEvent::Updated(task) if task.node != self.node => {
-                self.reassigned.extend(self.on_node.remove_entry(task.name()).map(|(name, _)| name))
-            }
-            WatchEvent::Updated(task) | WatchEvent::Removed(task) => {
-                self.on_node.remove(task.name());
-            }
-            WatchEvent::Synced => self.tasks_synced = true,
-            WatchEvent::Restarted => {
-                self.on_node.clear();
-                self.tasks_synced = false;
+
+            let Migration { task, target, failure, .. } = migration;
+            if migration.phase() == MigrationPhase::Aborted {
+                lines.push(format!(
+                    "{task} failed to migrate ({name} aborted: {})",
+                    reason(failure)
+                ));
+            } else {
+                let stats = migration_stats(migration);
+                lines.push(format!("{task} migrated to {target} ({name}: {stats})"));
+                self.migrated.insert(task.clone());
             }
         }
+
+        lines
     }
 
-    /// Records a migration watch event. Returns a message if a migration off the node has just
-    /// finished.
-    fn migration(&mut self, change: WatchEvent<Migration>) -> Option<String> {
-        let migration = match change {
-            WatchEvent::Updated(migration) => migration,
-            WatchEvent::Synced => {
-                self.migrations_synced = true;
-                return None;
-            }
-            WatchEvent::Restarted => {
-                self.migrations = BTreeMap::new();
-                self.migrations_synced = false;
-                return None;
-            }
-            WatchEvent::Removed(_) => return None,
-        };
-        if migration.source != self.node && migration.target != self.node {
-            return None;
-        }
-
-        let over = is_finished(&migration);
-        let known = self.migrations.insert(migration.name().into(), migration.clone());
-        let was_going = known.is_some_and(|before| !is_finished(&before));
-        if !(over && was_going && migration.source == self.node) {
-            return None;
-        }
-
-        let Migration { task, target, failure, .. } = &migration;
-        let name = migration.name();
-        Some(if migration.phase() == MigrationPhase::Aborted {
-            format!("{task} failed to migrate ({name} aborted: {})", reason(failure))
-        } else {
-            self.migrated.insert(task.clone());
-            format!("{task} migrated to {target} ({name}: {})", migration_stats(&migration))
-        })
-    }
-
-    /// Returns the drained node's tasks that should have migrated but didn't; tasks known to be
-    /// unmigratable are excluded. The task watch may lag, so tasks that still appear to be on the
-    /// node count too.
-    fn unmigrated(&self) -> Vec<String> {
-        let all: BTreeSet<_> = self.reassigned.iter().chain(self.on_node.keys()).collect();
-        all.into_iter()
-            .filter(|task| !self.migrated.contains(*task) && !self.blocked.contains(*task))
-            .cloned()
-            .collect()
-    }
-
-    fn is_synced(&self) -> bool {
-        self.tasks_synced && self.migrations_synced
-    }
-
-    /// Whether the task and migration watches have delivered their initial lists, and no migration
-    /// to or from the draining node is in progress.
-    fn is_idle(&self) -> bool {
-        self.is_synced() && self.active_migration().is_none()
-    }
-
-    /// Returns any migration to or from the node that is in progress.
-    fn active_migration(&self) -> Option<&Migration> {
-        self.migrations.values().find(|migration| !is_finished(migration))
-    }
-
-    /// Returns the number of tasks that are still on the draining node and can be migrated.
-    fn pending_count(&self) -> usize {
-        self.on_node.keys().filter(|task| !self.blocked.contains(*task)).count()
-    }
-
-    fn progress(&self) -> String {
-        let left = format!("{} left to migrate from {}", self.pending_count(), self.node);
-        let leaving =
-            self.migrations.values().find(|one| one.source == self.node && !is_finished(one));
-        let Some(migration) = leaving else {
-            return match self.on_node.iter().find(|(_, phase)| **phase == TaskPhase::Stopping) {
-                Some((task, _)) => {
-                    format!("{left}; {task} is stopping, within its `terminationGracePeriod`")
-                }
-                None => left,
-            };
+    /// Compares the end of a drain with its first plan.
+    fn outcome(&self, plan: &DrainNodeResponse, end: DrainEnd) -> DrainOutcome {
+        let is_lost = |task: &&String| {
+            end.is_node_lost
+                && !self.migrated.contains(*task)
+                && end.blocked.iter().all(|blocked| blocked.task != **task)
         };
 
-        let Migration { task, target, .. } = migration;
-        let name = migration.name();
-        format!(
-            "{left}; migrating {task} to {target} ({name}: {})",
-            current_activity(migration).unwrap_or_default()
-        )
-    }
-}
-
-/// Whether a task has exited or stopped and won't run again on its node.
-fn is_terminated(phase: TaskPhase) -> bool {
-    matches!(phase, TaskPhase::Exited | TaskPhase::Stopped)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn progress_names_a_stopping_task() {
-        let mut drain = DrainTracker::new("a", &[]);
-        let task =
-            Task { node: "a".into(), phase: TaskPhase::Stopping.into(), ..Task::named("web-0") };
-        drain.task(WatchEvent::Updated(task));
-
-        assert!(drain.progress().contains("web-0 is stopping"));
-    }
-
-    #[test]
-    fn detects_task_reassigned_without_migration() {
-        let mut drain = DrainTracker::new("a", &[]);
-        for (id, end) in [("web-0", MigrationPhase::Cleaned), ("web-1", MigrationPhase::Aborted)] {
-            for (node, phase) in [("a", MigrationPhase::Prepared), ("b", end)] {
-                let task = Task { node: node.into(), ..Task::named(id) };
-                let source = "a".into();
-                let phase = phase.into();
-                let migration =
-                    Migration { task: id.into(), source, phase, ..Migration::named(id) };
-                drain.task(WatchEvent::Updated(task));
-                drain.migration(WatchEvent::Updated(migration));
-            }
-        }
-
-        assert_eq!(drain.unmigrated(), ["web-1"]);
+        let lost = plan.migrating.iter().filter(is_lost).cloned().collect();
+        DrainOutcome { remaining: end.blocked, lost }
     }
 }

@@ -400,7 +400,7 @@ fn ctrl_c_stops_waiting_but_not_the_migration() {
 /// Scripts a scheduler that drains `node-1`, which has the given tasks. Running tasks are migrating
 /// if `moves` is set, and blocked otherwise.
 fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> Script {
-    use Watched::{Synced, Task};
+    use Watched::{Node, Synced};
 
     let running: Vec<_> =
         tasks.iter().filter(|(_, phase)| *phase == wire::TaskPhase::Running).collect();
@@ -410,17 +410,91 @@ fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> S
     let blocked = running.iter().filter(|_| !can_migrate).map(|(id, _)| why(id)).collect();
     let plan = wire::DrainNodeResponse { migrating, blocked, ..Default::default() };
 
-    let there = |(id, phase): &(&str, wire::TaskPhase)| {
-        let metadata = named(id);
-        let phase = (*phase).into();
-        sent(0, Task(wire::Task { metadata, phase, node: "node-1".into(), ..Default::default() }))
+    let drained = wire::Condition {
+        r#type: "Drained".into(),
+        status: running.is_empty(),
+        failed: !running.is_empty() && !can_migrate,
+        message: format!("{} left to migrate from node-1", running.len()),
+        ..Default::default()
     };
+    let node =
+        wire::Node { draining: true, conditions: vec![drained], ..wire::Node::named("node-1") };
 
     Script {
         drain: Box::new(move |_| Ok(plan.clone())),
-        watch: Box::new(move |_| tasks.iter().map(there).chain([sent(7, Synced)]).collect()),
+        node: node.clone(),
+        watch: Box::new(move |_| vec![sent(0, Node(node.clone())), sent(7, Synced)]),
         ..Default::default()
     }
+}
+
+#[test]
+fn drain_names_the_tasks_that_a_lost_node_took_along() {
+    use Watched::{Migration, Synced};
+    use wire::MigrationPhase::{Aborted, Cleaned, PreCopy};
+    use wire::TaskPhase::Running;
+
+    let mut script = draining(vec![("web-0", Running), ("web-1", Running)], true);
+    script.node.set_liveness(wire::Liveness::Lost);
+    script.node.conditions[0].failed = true;
+
+    let update = |index, name, task: &str, phase| {
+        let task = task.into();
+        sent(
+            index,
+            Migration(wire::Migration { metadata: named(name), task, ..migration(phase, "") }),
+        )
+    };
+    script.watch = Box::new(move |_| {
+        vec![
+            // This one is from before the drain.
+            update(0, "m-1", "web-1", Cleaned),
+            update(0, "m-2", "web-0", PreCopy),
+            update(0, "m-3", "web-1", PreCopy),
+            sent(7, Synced),
+            update(8, "m-2", "web-0", Cleaned),
+            update(9, "m-3", "web-1", Aborted),
+        ]
+    });
+
+    let (code, _, err) = Schedulers::new().with(script).run("drain node-1");
+    assert!(code == 1 && err.contains("node-1 was lost before web-1 was migrated"), "{err}");
+    assert!(
+        err.contains("web-0 migrated to node-2 (m-2") && !err.contains("before web-0"),
+        "{err}"
+    );
+    assert!(err.contains("web-1 failed to migrate (m-3") && !err.contains("m-1"), "{err}");
+}
+
+#[test]
+fn wait_prints_the_exit_code_from_the_watch() {
+    let running = wire::Task::named("import-0");
+    let last_exit = Some(wire::Exit { code: 3, ..Default::default() });
+    let exited = wire::Task { last_exit, ..running.clone() };
+    let script = Script {
+        task: Box::new(move |_| Ok(running.clone())),
+        watch: Box::new(move |_| {
+            vec![sent(0, Watched::Task(exited.clone())), sent(7, Watched::Synced)]
+        }),
+        ..Default::default()
+    };
+
+    let (code, out, err) = Schedulers::new().with(script).run("wait pod import-0");
+    assert_eq!((code, out.as_str()), (0, "3\n"), "{err}");
+}
+
+#[test]
+fn drain_fails_if_the_node_is_uncordoned() {
+    let mut script = draining(vec![("web-0", wire::TaskPhase::Running)], true);
+    script.node.draining = false;
+    script.node.conditions[0].failed = true;
+    script.events = Box::new(|_| {
+        let items = vec![wire::Event { by: "ann".into(), ..Default::default() }];
+        Ok(wire::ListEventsResponse { items, ..Default::default() })
+    });
+
+    let (code, _, err) = Schedulers::new().with(script).run("drain node-1");
+    assert!(code == 1 && err.contains("was uncordoned by ann"), "{err}");
 }
 
 #[test]

@@ -24,6 +24,8 @@ pub(crate) struct Script {
     pub(crate) apply: Handler<wire::ApplyRequest, wire::ApplyResponse>,
     pub(crate) delete: Handler<wire::DeleteWorkloadRequest, wire::Workload>,
     pub(crate) drain: Handler<wire::DrainNodeRequest, wire::DrainNodeResponse>,
+    /// Serves `GetNode`, and `WaitNode` by the first condition.
+    pub(crate) node: wire::Node,
     pub(crate) create_migration: Handler<wire::CreateMigrationRequest, wire::Migration>,
     pub(crate) create_group:
         Handler<wire::CreateMigrationGroupRequest, wire::CreateMigrationGroupResponse>,
@@ -51,6 +53,7 @@ pub(crate) enum Watched {
     Workload(wire::Workload),
     Task(wire::Task),
     Migration(wire::Migration),
+    Node(wire::Node),
     Synced,
 }
 
@@ -60,6 +63,7 @@ impl Default for Script {
             apply: Box::new(|_| unimplemented()),
             delete: Box::new(|_| unimplemented()),
             drain: Box::new(|_| unimplemented()),
+            node: wire::Node::default(),
             create_migration: Box::new(|_| unimplemented()),
             create_group: Box::new(|_| unimplemented()),
             preflight: Box::new(|_| unimplemented()),

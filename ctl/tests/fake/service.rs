@@ -5,7 +5,8 @@ use std::future::{Ready, ready};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use dray_api::Object;
+use dray_api::wait::Verdict;
+use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
@@ -102,12 +103,24 @@ fn route(script: Arc<Script>, call: http::Request<Body>) -> Reply {
         "GetWorkload" => {
             unary(call, |()| Err::<(), _>(Status::not_found("there is no such workload")))
         }
-        "GetNode" => unary(call, |request: wire::GetNodeRequest| {
-            Ok(wire::Node { draining: true, ..wire::Node::named(request.name) })
-        }),
+        "GetNode" => unary(call, move |()| Ok(script.node.clone())),
+        "WatchNodes" => watch!(call, script, Node, WatchNodesResponse),
+        "WaitNode" => streamed(call, move |_: wire::WaitNodeRequest| wait_node(&script.node)),
         "ListConnections" => unary(call, |()| Ok(wire::ListConnectionsResponse::default())),
         _ => unary(call, |()| unimplemented::<()>()),
     }
+}
+
+fn wait_node(node: &wire::Node) -> Stream<wire::Node> {
+    let result = match Verdict::from(&node.conditions[0]) {
+        Verdict::Met(_) => Ok(node.clone()),
+        Verdict::Failed(why) => Err(Reason::ConditionFailed.status(why)),
+        Verdict::Pending(why) => Err(Reason::WaitTimeout.status(why)),
+    };
+
+    // A pause keeps a client that repeats the call from spinning.
+    let pause = tokio::time::sleep(std::time::Duration::from_millis(20));
+    stream::once(pause.map(|()| result)).boxed()
 }
 
 fn unary<Q: Message + Default + 'static, A: Message + 'static>(
