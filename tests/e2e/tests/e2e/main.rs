@@ -9,6 +9,7 @@ mod blockers;
 mod bundle;
 mod certificates;
 mod checkpoints;
+mod command_line;
 mod compose;
 mod console;
 mod criu_builds;

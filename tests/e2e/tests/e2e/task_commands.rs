@@ -1,4 +1,4 @@
-//! Commands that act on a single task: attach, cp, diff, commit, top, stats, pause, wait and edit.
+//! Commands that act on a single task: attach, cp, task, image commit, top, pause, wait and edit.
 
 use std::fs::{self, File};
 use std::io::Write;
