@@ -1,4 +1,5 @@
-//! Packs and unpacks container files as tar archives, for `clusterctl cp`, `diff` and `commit`.
+//! Packs and unpacks container files as tar archives, for `clusterctl cp`, `task changes` and
+//! `image commit`.
 //!
 //! Both directory trees and archives are untrusted: a container can swap a directory for a symlink
 //! while the tree is read or written. Paths are therefore resolved one component at a time from an

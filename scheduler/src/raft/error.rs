@@ -72,7 +72,7 @@ pub enum ReadError {
     /// This scheduler belongs to no cluster.
     #[error(
         "this scheduler's data directory is empty. If it had data before, see docs/recovery.md: \
-         `clusterctl backup restore` must run on its machine. Otherwise, `clusterctl node add` \
+         `clusterctl cluster restore` must run on its machine. Otherwise, `clusterctl node add` \
          adds it to a cluster, and `clusterctl cluster bootstrap` creates one"
     )]
     Uninitialized,

@@ -1,5 +1,5 @@
-//! Lists the changes in a container's writable layer (`diff`), and creates a container image from
-//! them (`commit`).
+//! Lists the changes in a container's writable layer (`task changes`), and creates an image
+//! from them (`image commit`).
 //!
 //! A committed image inherits nothing from the task's manifest, so no environment variable, secret
 //! or not, ends up in it.
@@ -48,7 +48,7 @@ pub(super) async fn commit(
     let commit = CommitOptions {
         reference: new_name(&request.reference)?,
         created: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
-        created_by: format!("clusterctl commit {}", chosen.task.task),
+        created_by: format!("clusterctl image commit {}", chosen.task.task),
         comment: request.message,
     };
 

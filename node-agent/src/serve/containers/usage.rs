@@ -1,4 +1,4 @@
-//! Lists a container's processes (`top`) and reports containers' resource usage (`stats`).
+//! Lists a container's processes, and reports containers' resource usage.
 
 use std::time::Duration;
 
