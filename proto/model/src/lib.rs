@@ -64,7 +64,7 @@ pub use health::Probe;
 pub use ids::{
     CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId, WorkloadName,
 };
-pub use migration::{Migration, MigrationPhase};
+pub use migration::{Migration, MigrationPhase, MigrationReason};
 pub use node::{Liveness, Node};
 pub use resources::{CpuMillis, MemoryBytes, Quantities};
 pub use spec::{Template, WorkloadSpec};

@@ -10,9 +10,11 @@
 //! cannot be reversed. All members of a migration group are committed or aborted by a single entry.
 
 mod params;
+mod reason;
 mod stats;
 
 pub use params::{DirtyTracking, FreezeTrigger, MigrationParams, predicted_freeze_limit_ms};
+pub use reason::MigrationReason;
 use serde::{Deserialize, Serialize};
 pub use stats::{MigrationStats, MigrationStep, PreCopyRound, TransferBytes, TransferStatus};
 
@@ -34,7 +36,10 @@ pub struct Migration {
     /// Whether pre-copy timed out before converging, and the task is frozen anyway.
     pub forced: bool,
     /// Why the migration was started.
-    pub reason: String,
+    pub reason: MigrationReason,
+    /// The user whose request started the migration. `None` if the cluster started it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
     /// Why the migration was aborted. Any lines after the first are the tail of a log.
     pub failure: Option<String>,
     /// When the migration entered each phase, on the leader's clock.
@@ -58,6 +63,14 @@ impl Migration {
             self.history.push(PhaseTime { phase: to, at_ms: now_ms });
         }
         legal
+    }
+
+    /// Says why the migration was started, and by which user, for people.
+    pub fn describe_reason(&self) -> String {
+        match &self.by {
+            Some(user) => format!("{} ({user})", self.reason),
+            None => self.reason.to_string(),
+        }
     }
 
     /// Whether the migration is neither committed nor aborted, so the task's owner may still

@@ -15,7 +15,7 @@ use crate::state::{State, StateTables};
 /// The encoding version of Raft log entries and snapshots. Increment it whenever the shape of
 /// encoded data changes. Adding an optional field that is omitted at its default value doesn't
 /// count as a change.
-pub const VERSION: u8 = 8;
+pub const VERSION: u8 = 9;
 
 /// zstd's fastest regular level. The state's JSON is so repetitive that this is enough.
 const COMPRESSION_LEVEL: i32 = 1;

@@ -22,7 +22,7 @@ use dray_model::object::{ObjectDefinition, StatusEntry};
 use dray_model::secret::{PutMode, SealedValues, SecretId};
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::update::TaskFailure;
-use dray_model::{VolumeDir, VolumeId};
+use dray_model::{MigrationReason, VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::hash::digest_of;
@@ -199,8 +199,7 @@ pub enum Op {
         target: Option<NodeName>,
         /// Overrides for the workloads' migration policies.
         overrides: Box<MigrationOverrides>,
-        /// Human-readable reason for the migration, such as `user` or `drain of node-1`.
-        reason: String,
+        reason: MigrationReason,
         /// The target nodes that the proposing scheduler chose because the user named none, so that
         /// all replicas apply the same choice whatever their version. Empty if some task fits
         /// nowhere; `None` before the choice is made.
@@ -657,8 +656,7 @@ pub struct ImportedCheckpoint {
 pub struct PlannedMigration {
     pub task: TaskId,
     pub target: NodeName,
-    /// Human-readable reason for the migration, including the metrics.
-    pub reason: String,
+    pub reason: MigrationReason,
 }
 
 /// A decision to stop tasks on one node in favor of a higher-priority task.

@@ -15,7 +15,7 @@ use dray_model::spec::OnTimeout;
 use dray_model::{Migration, MigrationPhase, Task};
 
 use crate::refusal::Refusal;
-use crate::state::{DRAIN_REASON_PREFIX, MigrationTrigger, State};
+use crate::state::{MigrationTrigger, State};
 
 /// All members of a migration's group, including the migration itself.
 pub(crate) fn members_of(state: &State, id: MigrationId) -> Option<Vec<Migration>> {
@@ -186,7 +186,9 @@ const DRAIN_ATTEMPTS_MAX: usize = 3;
 pub(crate) fn drain_retries_exhausted(state: &State, task: &Task) -> Option<Refusal> {
     let node = state.node_of(task).filter(|node| node.draining)?;
     let by_drain = |m: &&Migration| {
-        m.task == task.id && m.source == node.name && m.reason.starts_with(DRAIN_REASON_PREFIX)
+        m.task == task.id
+            && m.source == node.name
+            && MigrationTrigger::of(m) == MigrationTrigger::Drain
     };
     let failed = |m: &&Migration| {
         m.phase == MigrationPhase::Aborted

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dray_model::ids::{MigrationId, NodeName, TaskId, WorkloadName};
-use dray_model::migration::TransferStatus;
+use dray_model::migration::{MigrationReason, TransferStatus};
 pub(crate) use placement::{by_priority, tasks_to_place};
 pub use queue::admissions_after;
 
@@ -136,27 +136,29 @@ impl Plan {
         }
     }
 
-    fn push_migration(&mut self, task: &TaskId, target: NodeName, reason: &str) {
+    fn push_migration(&mut self, task: &TaskId, target: NodeName, reason: MigrationReason) {
+        let text = reason.to_string();
         let op = Op::CreateMigration {
             tasks: BTreeSet::from([task.clone()]),
             target: Some(target),
             overrides: Box::default(),
-            reason: reason.into(),
+            reason,
             chosen: None,
         };
-        self.push_for(task, op, reason);
+        self.push_for(task, op, text);
     }
 
     /// Adds the steps that make room for a task.
     fn push_room(&mut self, task: &TaskId, Room { node, migrations, victims }: Room) {
-        let reason = format!("capacity: {task} fits on {node} without this task");
+        let reason = MigrationReason::Capacity { waiting: task.clone(), node: node.clone() };
         for (other, target) in migrations {
-            self.push_migration(&other, target, &reason);
+            self.push_migration(&other, target, reason.clone());
         }
 
         if !victims.is_empty() {
             self.tasks.extend(victims.iter().cloned());
-            self.push(Op::Preempt(Preemption { pending: task.clone(), node, victims }), reason);
+            let preemption = Preemption { pending: task.clone(), node, victims };
+            self.push(Op::Preempt(preemption), reason.to_string());
         }
     }
 

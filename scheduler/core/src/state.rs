@@ -60,10 +60,9 @@ pub use identity::{ClusterHold, ClusterIdentity, HeldNode};
 use imbl::{OrdMap, OrdSet};
 use keepers::KeeperIndex;
 pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
-pub(crate) use migrations::DRAIN_REASON_PREFIX;
 pub use migrations::{
     FINISHED_MIGRATIONS_KEPT, FREEZE_BUCKETS_MS, MigrationResult, MigrationTotals,
-    MigrationTrigger, Migrations, USER_REASON,
+    MigrationTrigger, Migrations,
 };
 use progress::ReconcileIndex;
 pub(crate) use requests::AppliedRequest;

@@ -209,7 +209,7 @@ fn render_planned(
 ) -> wire::PlannedMigration {
     let planned = chosen.iter().find(|planned| planned.task.to_string() == migration.task);
     wire::PlannedMigration {
-        reason: planned.map(|planned| planned.reason.clone()).unwrap_or_default(),
+        reason: planned.map(|planned| planned.reason.to_string()).unwrap_or_default(),
         expected_freeze: from_ms(
             planned
                 .and_then(|planned| state.task(&planned.task))

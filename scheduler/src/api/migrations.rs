@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use dray_api::spec::read_overrides;
 use dray_model::Migration;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
+use dray_model::MigrationReason;
 use dray_model::migration::PhaseTime;
 use dray_model::spec::{Labels, MigrationOverrides};
 use dray_proto::time::{from_ms, from_us};
 use dray_proto::v1 as wire;
 use dray_scheduler_core::place::{ClusterSnapshot, choose_targets};
-use dray_scheduler_core::state::{MigrationTrigger, USER_REASON};
+use dray_scheduler_core::state::MigrationTrigger;
 use dray_scheduler_core::{BlockedTask, Change, Op, Refusal, Reply, State, conditions};
 use imbl::OrdMap;
 use tonic::{Code, Request, Response, Status};
@@ -113,7 +114,7 @@ impl Api {
                 tasks: params.tasks.clone(),
                 target: params.target.clone(),
                 overrides: Box::new(params.overrides.clone()),
-                reason: USER_REASON.into(),
+                reason: MigrationReason::User,
                 chosen: chosen.clone(),
             };
 
@@ -225,7 +226,7 @@ impl Kind for wire::Migration {
             epoch: m.epoch.0,
             phase: wire::MigrationPhase::from(m.phase).into(),
             conditions: render_conditions(conditions::of_migration(migration)),
-            reason: m.reason,
+            reason: migration.describe_reason(),
             trigger: render_trigger(migration).into(),
             failure: m.failure.unwrap_or_default(),
             params: Some(m.params.into()),

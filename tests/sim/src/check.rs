@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dray_model::ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId};
 use dray_model::{
-    Checkpoint, CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task,
-    TaskPhase, VolumeDir, VolumeId,
+    Checkpoint, CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase,
+    MigrationReason, Task, TaskPhase, VolumeDir, VolumeId,
 };
 use dray_scheduler_core::checkpoints::chain;
 use dray_scheduler_core::plan::PlannerConfig;
@@ -494,9 +494,12 @@ impl InvariantChecker {
     fn count(&mut self, migration: &Migration) {
         let copied = migration.history.iter().any(|time| time.phase == MigrationPhase::PreCopy);
         self.committed += 1;
-        self.balanced += u64::from(
-            ["CPU:", "spread:", "capacity:"].iter().any(|why| migration.reason.starts_with(why)),
-        );
+        self.balanced += u64::from(matches!(
+            migration.reason,
+            MigrationReason::Contention { .. }
+                | MigrationReason::Placement { .. }
+                | MigrationReason::Capacity { .. }
+        ));
         self.grouped += u64::from(migration.group.is_some());
         self.forced += u64::from(migration.forced);
         self.copied += u64::from(copied);

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dray_model::MigrationReason;
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
@@ -236,7 +237,7 @@ impl User {
             }
             13 => {
                 let task = some_task(fabric.rng.range(0..4));
-                let reason = "rebalance".into();
+                let reason = MigrationReason::Consolidation { node: node.clone() };
                 let chosen = vec![dray_scheduler_core::command::PlannedMigration {
                     task,
                     target: node,
@@ -413,7 +414,7 @@ fn random_migration(fabric: &mut Fabric, target: Option<NodeName>) -> Op {
         tasks: (first..first + members).map(some_task).collect(),
         target,
         overrides: Box::new(overrides),
-        reason: "user".into(),
+        reason: MigrationReason::User,
         chosen: None,
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use dray_model::balancer::BalancerMode;
 use dray_model::placement::CountedResources;
-use dray_model::{NodeName, TaskId};
+use dray_model::{MigrationReason, NodeName, TaskId};
 use dray_scheduler_core::balance::{RebalanceTrigger, balance};
 use dray_sim::load::{ClusterModel, DayTrace, NumpyRng, STEP_MS, index_of};
 use proptest::prelude::*;
@@ -194,7 +194,7 @@ proptest! {
                 let source = model.state.task(&planned.task).and_then(|task| task.node.clone()).expect("the task is placed on a node");
                 let (demand, from, to) = (&measured.task(&planned.task).expect("the task has usage metrics").demand, loads[&source], loads[&planned.target]);
                 let (left, joined) = (from.without(demand), to.with(demand));
-                let is_for_load = ["CPU:", "memory:"].iter().any(|why| planned.reason.starts_with(why));
+                let is_for_load = matches!(planned.reason, MigrationReason::Contention { .. });
                 // The plan also counts capacity reserved for pending tasks, which these loads don't
                 // include.
                 let is_for_load = is_for_load && model.state.waiting().next().is_none();

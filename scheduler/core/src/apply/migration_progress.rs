@@ -154,8 +154,11 @@ fn commit(state: &mut State, mut migration: Migration) {
 
     let lease_ms = state.workload(&task.id.workload).map_or(0, |workload| workload.spec.lease_ms());
     state.epoch_grants_mut().assign(&task.id, epoch, policy, lease_ms);
-    let message =
-        format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
+    let message = format!(
+        "from {} to {target}, epoch {epoch}; {id}: {}",
+        migration.source,
+        migration.describe_reason()
+    );
     state.info(&task.id, "Migrated", message);
 
     // Write the migration first: that frees the reservation that the task then takes.

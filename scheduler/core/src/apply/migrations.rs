@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
 use dray_model::migration::{MigrationStats, PhaseTime};
 use dray_model::spec::MigrationOverrides;
-use dray_model::{Migration, MigrationPhase};
+use dray_model::{Migration, MigrationPhase, MigrationReason};
 
 use super::abort::abort_undecided;
 use super::{stale, volume_bases};
@@ -27,7 +27,7 @@ pub(super) fn create(
     tasks: &BTreeSet<TaskId>,
     selection: TargetSelection<'_>,
     overrides: &MigrationOverrides,
-    reason: &str,
+    reason: &MigrationReason,
 ) -> OpResult {
     if tasks.is_empty() {
         return Err(Refusal::invalid("tasks", "must not be empty"));
@@ -83,12 +83,10 @@ fn request(
     (id, group): (MigrationId, Option<GroupId>),
     task: &TaskId,
     feasible: FeasibleMigration,
-    reason: &str,
+    reason: &MigrationReason,
 ) -> Result<(), Refusal> {
     let epoch = state.require_task(task)?.epoch;
     let message = format!("{task} from {} to {}: {reason}", feasible.source, feasible.target);
-    let reason =
-        state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
     state.epoch_grants_mut().reserve(task, epoch.next());
 
     let migration = Migration {
@@ -101,7 +99,8 @@ fn request(
         params: feasible.params,
         phase: MigrationPhase::Requested,
         forced: false,
-        reason,
+        reason: reason.clone(),
+        by: state.user().map(str::to_owned),
         failure: None,
         history: vec![PhaseTime { phase: MigrationPhase::Requested, at_ms: state.clock_ms() }],
         stats: MigrationStats::default(),

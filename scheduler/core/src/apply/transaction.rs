@@ -66,7 +66,7 @@ impl Rewrites {
 
 #[cfg(test)]
 mod tests {
-    use dray_model::NodeName;
+    use dray_model::{MigrationReason, NodeName};
 
     use super::*;
     use crate::testing::{cluster, run};
@@ -124,7 +124,7 @@ mod tests {
             tasks: BTreeSet::new(),
             target: None,
             overrides: Box::default(),
-            reason: String::new(),
+            reason: MigrationReason::User,
             chosen,
         };
         assert_eq!(nest(migrate(Some([].into()))).without_choices(), nest(migrate(None)));

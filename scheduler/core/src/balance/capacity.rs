@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use dray_model::{Node, Task};
+use dray_model::{MigrationReason, Node, Task};
 
 use super::planner::{Planner, SEARCH_BUDGET};
 use super::rules::evict;
@@ -161,10 +161,8 @@ fn fit_by_migration<'a>(
     let (first, rest) = nodes.split_at(nodes.len().min(NODES_TRIED / 2));
     let rest = planner.rotated(rest.to_vec(), NODES_TRIED / 2);
     first.iter().chain(&rest).take(NODES_TRIED).any(|node| {
-        let reason = format!(
-            "capacity: {} is pending and fits on {} without this task",
-            pending.id, node.name
-        );
+        let reason =
+            MigrationReason::Capacity { waiting: pending.id.clone(), node: node.name.clone() };
         let migrate =
             |trial: &mut Planner<'a>, task| !trial.is_done() && evict(trial, task, &reason).is_ok();
         planner.attempt(|trial| vacate(trial, constraints, node, migrate))

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 
 use dray_model::resources::ResourceAmounts;
 use dray_model::usage::millis;
-use dray_model::{Node, Task};
+use dray_model::{MigrationReason, Node, Task};
 
 use super::planner::Planner;
 use super::relief::{contended, relieve_onto};
@@ -147,10 +147,7 @@ fn empty<'a>(
             + planner.volume_price(&constraints, &target.name, load.cores);
         budget -= added + price / EMPTY_PAYBACK_PERIODS;
 
-        let reason = format!(
-            "consolidation: emptying {} because its tasks fit on the other nodes",
-            source.name
-        );
+        let reason = MigrationReason::Consolidation { node: source.name.clone() };
         (budget > 0.0 && planner.migrate(task, &target.name, reason)).then_some(())?;
     }
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use dray_model::balancer::BalancerMode;
 use dray_model::usage::UsageHistory;
-use dray_model::{CpuMillis, MemoryBytes, Node, Quantities, Task};
+use dray_model::{CpuMillis, MemoryBytes, MigrationReason, Node, Quantities, Task};
 
 use super::capacity::PREEMPTION_DELAY_MAX_MS;
 use super::planner::Planner;
@@ -195,7 +195,7 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
     if let Some(migration) = task.migration.and_then(|id| planner.state.migration(id)) {
         return (
             "Migrating",
-            format!("to {} ({}); {}", migration.target, migration.id, migration.reason),
+            format!("to {} ({}); {}", migration.target, migration.id, migration.describe_reason()),
         );
     }
 
@@ -210,7 +210,8 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
 
     let why = match (check_current_node(planner, task, node), planner.check_migratable(task)) {
         (Err(broken), _) => {
-            let why = evict(&mut planner.clone(), task, "")
+            let reason = MigrationReason::Placement { detail: broken.to_string() };
+            let why = evict(&mut planner.clone(), task, &reason)
                 .err()
                 .unwrap_or_else(|| "its migration is deferred to a later round".into());
             format!("{} violates the task's placement rules ({broken}), but {why}", node.name)
@@ -224,9 +225,9 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
 
 /// Describes the planned migrations and preemptions that would make a pending task fit.
 fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
-    let mention = format!("capacity: {} ", task.id);
-    let migrations =
-        planner.plan.migrations.iter().filter(|planned| planned.reason.starts_with(&mention));
+    let migrations = planner.plan.migrations.iter().filter(|planned| {
+        matches!(&planned.reason, MigrationReason::Capacity { waiting, .. } if *waiting == task.id)
+    });
     let migrations =
         migrations.map(|planned| format!("{} migrates to {}", planned.task, planned.target));
     let preemptions =

@@ -8,7 +8,7 @@ use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::migration::DirtyTracking;
 use dray_model::spec::MigrationMode;
-use dray_model::{MigrationPhase, Node, Task};
+use dray_model::{MigrationPhase, MigrationReason, Node, Task};
 
 use super::{BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
 use crate::command::PlannedMigration;
@@ -330,7 +330,12 @@ impl<'a> Planner<'a> {
 
     /// Adds a migration to the balancing plan. The task must have passed
     /// [`Planner::check_migratable`]. Returns `false` if the plan is full.
-    pub(super) fn migrate(&mut self, task: &'a Task, target: &'a NodeName, reason: String) -> bool {
+    pub(super) fn migrate(
+        &mut self,
+        task: &'a Task,
+        target: &'a NodeName,
+        reason: MigrationReason,
+    ) -> bool {
         if self.migrations_left == 0 || !self.budgets.take(task) {
             return false;
         }

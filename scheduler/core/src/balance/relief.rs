@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 
 use dray_model::balancer::BalancerMode;
 use dray_model::usage::millis;
-use dray_model::{CpuMillis, Node, Task};
+use dray_model::{CpuMillis, MigrationReason, Node, Task};
 
 use super::planner::Planner;
 use crate::load::{Demand, NodeLoad};
@@ -118,12 +118,13 @@ fn relieve_once<'a>(
         if let Some((gain, candidate, target)) =
             pairs.iter().find(|(_, one, target)| admits(planner, one, (source, &load), target))
         {
-            let reason = reason(
+            let detail = reason(
                 source,
                 &load,
                 &candidate.demand,
                 (target, planner.snapshot.load(&target.name)?),
             );
+            let reason = MigrationReason::Contention { detail };
             return planner.migrate(candidate.task, &target.name, reason).then_some(*gain);
         }
 

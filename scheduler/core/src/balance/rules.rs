@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use dray_model::balancer::BalancerMode;
 use dray_model::spec::WorkloadKind;
-use dray_model::{Node, Task, TaskPhase, Template, Workload, WorkloadName};
+use dray_model::{MigrationReason, Node, Task, TaskPhase, Template, Workload, WorkloadName};
 
 use super::planner::{Planner, is_misplaced};
 use crate::load::COST_KNEE;
@@ -96,19 +96,20 @@ fn restore<'a>(
         return;
     }
 
-    let reason =
+    let detail =
         format!("placement rule: {} no longer meets the task's rules: {broken}", node.name);
-    let Err(why) = evict(planner, task, &reason) else { return };
+    let Err(why) = evict(planner, task, &MigrationReason::Placement { detail }) else { return };
 
     planner.record_blocked(task, |_| {
         format!("{} violates the task's placement rules ({broken}), but {why}", node.name)
     });
 
     if let PlacementBlocker::AntiAffinity { workload } = broken {
-        let reason = format!(
+        let detail = format!(
             "placement rule: {} can't migrate off {} and has anti-affinity with {workload}",
             task.id, node.name
         );
+        let reason = MigrationReason::Placement { detail };
         let avoided = planner
             .state
             .tasks_on(&node.name)
@@ -128,13 +129,13 @@ fn restore<'a>(
 pub(super) fn evict<'a>(
     planner: &mut Planner<'a>,
     task: &'a Task,
-    reason: &str,
+    reason: &MigrationReason,
 ) -> Result<(), String> {
     let constraints = planner.check_migratable(task)?;
     let ranking = planner.rank(constraints);
     let target = ranking.nodes().find(|node| planner.accepts(&ranking.constraints, node));
     let target = target.ok_or_else(|| format!("no other node can run it: {}", ranking.tally()))?;
-    let is_planned = planner.migrate(task, &target.name, reason.into());
+    let is_planned = planner.migrate(task, &target.name, reason.clone());
     is_planned.then_some(()).ok_or_else(|| "the plan has reached its migration limit".into())
 }
 
@@ -195,7 +196,8 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
         let ranking = planner.rank(constraints);
         let better = better_node(planner, &ranking, here);
         better.is_some_and(|(target, there)| {
-            planner.migrate(task, &target.name, reason(workload, (source, here), (target, there)))
+            let detail = reason(workload, (source, here), (target, there));
+            planner.migrate(task, &target.name, MigrationReason::Placement { detail })
         })
     })
 }

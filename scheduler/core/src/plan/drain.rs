@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node};
+use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, MigrationReason, Node};
 
 use super::{Plan, PlannerConfig};
 use crate::command::{CheckpointRequest, Op};
@@ -19,7 +19,7 @@ use crate::place::{
     time_slots, to_drain,
 };
 use crate::refusal::Refusal;
-use crate::state::{DRAIN_REASON_PREFIX, MigrationTrigger, State};
+use crate::state::{MigrationTrigger, State};
 
 /// Number of concurrent migrations of a drain with a deadline.
 pub(super) const DEADLINE_MIGRATIONS: u8 = 4;
@@ -83,7 +83,7 @@ pub(super) fn plan_drains<'a>(
 
             budgets.take(slot.task);
             how.project(snapshot, slot.task, &target);
-            let reason = format!("{DRAIN_REASON_PREFIX}{}", node.name);
+            let reason = MigrationReason::Drain { node: node.name.clone() };
             plan_departure(&slot, (how, target), &reason, plan);
         }
     }
@@ -171,7 +171,7 @@ fn confirmed_departure(
 fn plan_departure(
     slot: &TimeSlot<'_>,
     (how, target): (Departure, NodeName),
-    reason: &str,
+    reason: &MigrationReason,
     plan: &mut Plan,
 ) {
     let task = slot.task.id.clone();
@@ -181,7 +181,7 @@ fn plan_departure(
             tasks: BTreeSet::from([task]),
             target: Some(target),
             overrides: Box::new(slot.overrides.clone()),
-            reason: reason.into(),
+            reason: reason.clone(),
             chosen: None,
         },
         Departure::Checkpoint(base) => Op::CreateCheckpoint(CheckpointRequest {
@@ -200,7 +200,7 @@ fn plan_departure(
         ),
     };
 
-    plan.push_for(&slot.task.id, op, reason);
+    plan.push_for(&slot.task.id, op, reason.to_string());
 }
 
 fn stop_with_event(task: TaskId, message: String) -> Op {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use dray_model::node_probe::NodeProbe;
 use dray_model::spec::{MigrationFallback, NodeLossPolicy};
-use dray_model::{DesiredState, Node, NodeName, Task, TaskPhase, Volume};
+use dray_model::{DesiredState, MigrationReason, Node, NodeName, Task, TaskPhase, Volume};
 
 use super::Plan;
 use crate::checkpoints;
@@ -73,7 +73,7 @@ fn evict_one<'a>(
     {
         budgets.take(task);
         snapshot.migrate(task, &target);
-        plan.push_migration(&task.id, target, &reason);
+        plan.push_migration(&task.id, target, MigrationReason::Eviction { detail: reason });
     } else if let Some((task, stop)) = tasks
         .iter()
         .find_map(|task| Some((task, restart_elsewhere(snapshot, task, fault_since_ms?)?)))

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use dray_model::task::TaskStatus;
 use dray_model::update::{Rollout, TaskFailure, UpdatePolicy};
-use dray_model::{DesiredState, Task, TaskPhase, Workload};
+use dray_model::{DesiredState, MigrationReason, Task, TaskPhase, Workload};
 use humantime::format_duration;
 
 use super::Plan;
@@ -79,18 +79,18 @@ fn plan_replacement<'a>(
         return Err("not replaced, because the disruption budget is used up".into());
     }
 
-    let reason = format!("updating to revision {}", workload.revision);
+    let reason = MigrationReason::Update { revision: workload.revision };
     let stop = Op::StopTask { task: task.id.clone() };
     match step {
-        None => plan.push_for(&task.id, stop, reason),
+        None => plan.push_for(&task.id, stop, reason.to_string()),
         Some(Replacement::Stop(node)) => {
             snapshot.remove(task);
             start_constraints(snapshot, task, &workload.spec).reserve(snapshot, &node);
-            plan.push_for(&task.id, stop, reason);
+            plan.push_for(&task.id, stop, reason.to_string());
         }
         Some(Replacement::Migrate(target)) => {
             snapshot.migrate(task, &target);
-            plan.push_migration(&task.id, target, &reason);
+            plan.push_migration(&task.id, target, reason);
         }
         Some(Replacement::MakeRoom(room)) => {
             room.project(snapshot);

@@ -2,18 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dray_model::Migration;
 use dray_model::ids::MigrationId;
+use dray_model::{Migration, MigrationReason};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 /// Number of finished migrations retained.
 pub const FINISHED_MIGRATIONS_KEPT: usize = 200;
-
-/// The reason of a migration that a user has asked for, before the user's name.
-pub const USER_REASON: &str = "user";
-/// Starts the reason of a drain's migrations.
-pub(crate) const DRAIN_REASON_PREFIX: &str = "drain of ";
 
 /// The table of in-progress and recently finished migrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,9 +66,15 @@ impl MigrationTrigger {
 
     pub fn of(migration: &Migration) -> MigrationTrigger {
         match &migration.reason {
-            reason if reason.starts_with(USER_REASON) => MigrationTrigger::User,
-            reason if reason.starts_with(DRAIN_REASON_PREFIX) => MigrationTrigger::Drain,
-            _ => MigrationTrigger::Balancer,
+            MigrationReason::User => MigrationTrigger::User,
+            MigrationReason::Drain { .. } => MigrationTrigger::Drain,
+            MigrationReason::Capacity { .. }
+            | MigrationReason::Contention { .. }
+            | MigrationReason::Placement { .. }
+            | MigrationReason::Consolidation { .. }
+            | MigrationReason::Eviction { .. }
+            | MigrationReason::Update { .. }
+            | MigrationReason::Adopted => MigrationTrigger::Balancer,
         }
     }
 }

@@ -17,7 +17,7 @@ use dray_model::migration::{DirtyTracking, MigrationStats, Milestone, Side};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, OnTimeout, WorkloadSpec};
-use dray_model::{DesiredState, TaskPhase};
+use dray_model::{DesiredState, MigrationReason, TaskPhase};
 use dray_scheduler_core::apply::is_redundant;
 use dray_scheduler_core::balance::{RebalanceTrigger, balance};
 use dray_scheduler_core::codec::{decode_state, encode_state};
@@ -575,7 +575,7 @@ impl World {
                     timeout: Some(Duration::from_secs(30)),
                     ..MigrationOverrides::default()
                 }),
-                reason: "user".into(),
+                reason: MigrationReason::User,
                 chosen: None,
             },
             Input::Abort { pick } => {

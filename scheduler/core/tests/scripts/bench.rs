@@ -20,7 +20,7 @@ use dray_model::resources::Quantities;
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::{Exit, Migratability};
-use dray_model::{CpuFeatures, CpuMillis, DesiredState, MemoryBytes, TaskPhase};
+use dray_model::{CpuFeatures, CpuMillis, DesiredState, MemoryBytes, MigrationReason, TaskPhase};
 use dray_scheduler_core::apply::apply_noop;
 use dray_scheduler_core::command::{
     CheckpointRequest, ImportedCheckpoint, ImportedImage, NodeReport,
@@ -406,7 +406,7 @@ impl Bench {
             tasks,
             target,
             overrides: Box::new(overrides),
-            reason: "user".into(),
+            reason: MigrationReason::User,
             chosen,
         }
     }

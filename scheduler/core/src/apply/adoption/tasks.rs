@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::Epoch;
-use dray_model::migration::{MigrationStats, PhaseTime, Side};
+use dray_model::migration::{MigrationReason, MigrationStats, PhaseTime, Side};
 use dray_model::task::TaskStatus;
 use dray_model::{DesiredState, Migration, MigrationPhase, NodeName, Task, TaskId, TaskPhase};
 
@@ -288,7 +288,8 @@ impl<'a> Adoption<'a> {
             params: assigned.params,
             phase,
             forced: false,
-            reason: "adopted from the nodes".into(),
+            reason: MigrationReason::Adopted,
+            by: None,
             failure: None,
             history: vec![PhaseTime { phase, at_ms: self.new.clock_ms }],
             stats: MigrationStats::default(),
