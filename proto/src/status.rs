@@ -19,12 +19,23 @@ pub const DOMAIN: &str = "dray";
 /// The metadata key in which a follower returns the leader's address.
 pub const LEADER_KEY: &str = "dray-leader";
 
+/// The key in `ErrorInfo.metadata` for the manifest's line that has the first field violation.
+pub const LINE_KEY: &str = "line";
+
+/// The key in `ErrorInfo.metadata` for the cluster that has removed the calling scheduler.
+pub const CLUSTER_ID_KEY: &str = "clusterId";
+
+/// The key in `ErrorInfo.metadata` for why a node can't reach a registry, without any advice.
+pub const CAUSE_KEY: &str = "cause";
+
 /// Maximum size of an error's message. An error travels in HTTP/2 trailers, and gRPC's C library,
 /// which Python uses, drops trailers of more than 8 KiB. The message is sent twice, and the details
 /// are in base64.
 const MESSAGE_BYTES_MAX: usize = 1200;
 /// Maximum total size of an error's field violations. Further ones are omitted.
 const VIOLATIONS_BYTES_MAX: usize = 2400;
+/// Maximum size of a value in an error's metadata, which shares the trailers' 8 KiB.
+const METADATA_BYTES_MAX: usize = 600;
 
 impl Reason {
     /// Builds the gRPC error for this reason.
@@ -78,6 +89,24 @@ pub fn violations(status: &Status) -> Vec<Violation> {
 pub fn with_message(status: &Status, mut message: String) -> Status {
     shorten(&mut message, MESSAGE_BYTES_MAX);
     Status::with_error_details(status.code(), message, status.get_error_details())
+}
+
+/// Copies a gRPC error, and adds an entry to the `metadata` of its `ErrorInfo`, so that no client
+/// has to take that fact out of the message. An error without a [`Reason`] stays as it is.
+pub fn with_info(status: &Status, key: &str, mut value: String) -> Status {
+    let mut details = status.get_error_details();
+    if let Some(mut info) = details.error_info().cloned() {
+        shorten(&mut value, METADATA_BYTES_MAX);
+        info.metadata.insert(key.into(), value);
+        details.set_error_info(info.reason, info.domain, info.metadata);
+    }
+
+    Status::with_error_details(status.code(), status.message(), details)
+}
+
+/// Returns an entry that [`with_info`] has added to a gRPC error.
+pub fn info(status: &Status, key: &str) -> Option<String> {
+    status.get_details_error_info()?.metadata.remove(key)
 }
 
 /// The status that a follower returns for a leader-only call, with the leader's address if known.
@@ -146,6 +175,18 @@ mod tests {
             (status.code() as i32, status.message())
         );
         assert_eq!(Reason::of(&status), Some(Reason::NotFound));
+    }
+
+    #[test]
+    fn info_survives_relaying() {
+        let invalid = Status::from(ValidationError::field("spec.replicas", "is too large"));
+        let located = with_info(&invalid, LINE_KEY, "7".into());
+        let relayed = with_message(&located, "node-1: too large".into());
+
+        assert_eq!(info(&relayed, LINE_KEY).as_deref(), Some("7"));
+        assert_eq!(info(&relayed, CAUSE_KEY), None);
+        assert_eq!(Reason::of(&relayed), Some(Reason::InvalidField));
+        assert_eq!(violations(&relayed), violations(&invalid));
     }
 
     #[test]

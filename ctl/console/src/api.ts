@@ -44,10 +44,11 @@ const READ_TIMEOUT_MS = 15_000;
 const WRITE_RETRY_MS = 20_000;
 
 export class ApiError extends Error {
-  /** `code` is the HTTP status, or 0 if there was no response. */
+  /** `code` is the HTTP status, or 0 if there was no response. `line` is that of a manifest's first mistake. */
   constructor(
     readonly code: number,
     message: string,
+    readonly line?: number,
   ) {
     super(message);
   }
@@ -71,10 +72,17 @@ function url(path: string, query: Query = {}) {
   return `/v1/${path}${pairs.length ? `?${new URLSearchParams(pairs)}` : ""}`;
 }
 
+type Failure = { code: number; message: string; details?: { metadata?: { line?: string } }[] };
+
+function toApiError({ code, message, details }: Failure) {
+  const line = details?.find((detail) => detail.metadata?.line)?.metadata?.line;
+  return new ApiError(code, message, line ? Number(line) : undefined);
+}
+
 /** Turns the API's `{"error": ...}` into an exception. */
 export function checked<T>(message: T): T {
-  const { error } = message as { error?: { code: number; message: string } };
-  if (error) throw new ApiError(error.code, error.message);
+  const { error } = message as { error?: Failure };
+  if (error) throw toApiError(error);
   return message;
 }
 
@@ -84,9 +92,10 @@ async function send(path: string, query: Query, init: RequestInit) {
   const headers = { Authorization: `Bearer ${sent}`, Accept: "application/x-ndjson, application/json" };
   const response = await fetch(url(path, query), { ...init, headers, credentials: "omit", cache: "no-store" });
   if (response.ok) return response;
-  const message = (await response.json().catch(() => ({}))).error?.message ?? `HTTP status ${response.status}`;
+  const { error }: { error?: Failure } = await response.json().catch(() => ({}));
+  const message = error?.message ?? `HTTP status ${response.status}`;
   if (response.status === 401 && sent === token.value) refusal.value = message;
-  throw new ApiError(response.status, message);
+  throw toApiError({ ...error, code: response.status, message });
 }
 
 export async function get<T>(path: string, query: Query = {}): Promise<T> {

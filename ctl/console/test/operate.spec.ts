@@ -46,6 +46,8 @@ test("an edit survives an expired login, shows its diff, and is rolled back", as
   await editor.fill(edited.replace("replicas", "replica"));
   await button(page, "Review…").click();
   await expect(page.getByRole("alert")).toContainText('did you mean "replicas"');
+  const line = edited.split("\n").findIndex((text) => text.includes("replicas")) + 1;
+  await expect(page.locator(".gutter > .bad")).toHaveText(String(line));
   await editor.fill(edited);
   ctl(`token delete editor ${first.token.id}`);
   await button(page, "Review…").click();

@@ -59,7 +59,11 @@ impl Error {
 
         if let Some(info) = status.get_details_error_info() {
             let kind = "type.googleapis.com/google.rpc.ErrorInfo";
-            details.push(json!({ "@type": kind, "reason": info.reason, "domain": info.domain }));
+            let mut detail = json!({ "@type": kind, "reason": info.reason, "domain": info.domain });
+            if !info.metadata.is_empty() {
+                detail["metadata"] = json!(info.metadata);
+            }
+            details.push(detail);
         }
 
         for violation in status::violations(status) {

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use dray_image::{Digest, ImageReference};
 use dray_proto::internal::node_image_event::Event;
 use dray_proto::internal::node_image_service_server::NodeImageService;
-use dray_proto::status::Reason;
+use dray_proto::status::{CAUSE_KEY, Reason, with_info};
 use dray_proto::{internal as wire, v1};
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -183,7 +183,11 @@ where
 
 fn refused(error: impl Into<anyhow::Error>) -> Status {
     let error = error.into();
-    let is_unreachable = error.is::<registry::RegistryUnreachable>();
-    let reason = if is_unreachable { Reason::RegistryUnreachable } else { Reason::ImageRefused };
-    reason.status(format!("{error:#}"))
+    let message = format!("{error:#}");
+    match error.downcast::<registry::RegistryUnreachable>() {
+        Ok(unreachable) => {
+            with_info(&Reason::RegistryUnreachable.status(message), CAUSE_KEY, unreachable.cause)
+        }
+        Err(_) => Reason::ImageRefused.status(message),
+    }
 }

@@ -15,7 +15,7 @@ use dray_model::secret::{PutMode, SecretKind};
 use dray_model::spec::Container;
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
-use dray_proto::status::{Reason, violations};
+use dray_proto::status::{LINE_KEY, Reason, violations, with_info};
 use dray_proto::v1 as wire;
 use dray_scheduler_core::apply::changed_object_fields;
 use dray_scheduler_core::command::{Precondition, SecretWrite};
@@ -466,7 +466,15 @@ impl Origin {
             .first()
             .and_then(|(_, status)| Reason::of(status))
             .unwrap_or(Reason::InvalidField);
-        reason.with_violations(&ValidationError { violations: all })
+        let status = reason.with_violations(&ValidationError { violations: all });
+        with_line(status, errors.first().and_then(|error| self.line_of(error)))
+    }
+
+    /// Returns the line of an error's first field, if the documents came as text.
+    fn line_of(&self, (i, status): &DocumentError) -> Option<usize> {
+        let Origin::Text(documents) = self else { return None };
+        let first = violations_of(status).into_iter().next()?;
+        Some(documents[*i].position_of(&first.field).line)
     }
 
     /// Converts the error of a transaction whose steps write the documents at the positions in
@@ -499,6 +507,13 @@ fn in_text(i: usize, Problem { position, field, text }: Problem) -> Violation {
     Violation {
         field: format!("manifests[{i}]{dot}{field}"),
         problem: format!("line {}: {text}", position.line),
+    }
+}
+
+fn with_line(status: Status, line: Option<usize>) -> Status {
+    match line {
+        Some(line) => with_info(&status, LINE_KEY, line.to_string()),
+        None => status,
     }
 }
 
@@ -562,18 +577,20 @@ fn read_documents(
     Ok((definitions, origin))
 }
 
-fn parse_text(text: &str) -> Result<Vec<Document>, ValidationError> {
+fn parse_text(text: &str) -> Result<Vec<Document>, Status> {
     let mut documents = Vec::new();
-    let mut violations = Vec::new();
+    let mut problems = Vec::new();
     for (i, parsed) in manifest::parse(text).into_iter().enumerate() {
         match parsed {
             Ok(document) => documents.push(document),
-            Err(problems) => {
-                violations.extend(problems.into_iter().map(|problem| in_text(i, problem)))
-            }
+            Err(found) => problems.extend(found.into_iter().map(|problem| (i, problem))),
         }
     }
-    if violations.is_empty() { Ok(documents) } else { Err(ValidationError { violations }) }
+
+    let Some((_, first)) = problems.first() else { return Ok(documents) };
+    let line = first.position.line;
+    let violations = problems.into_iter().map(|(i, problem)| in_text(i, problem)).collect();
+    Err(with_line(ValidationError { violations }.into(), Some(line)))
 }
 
 /// Validates documents, as far as that needs no cluster.

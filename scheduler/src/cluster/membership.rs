@@ -8,7 +8,7 @@ use anyhow::{Result, bail};
 use dray_pki::connect::ExpectedPeer;
 use dray_pki::tls::Peer;
 use dray_proto::internal::VoterStatus;
-use dray_proto::status::Reason;
+use dray_proto::status::{CLUSTER_ID_KEY, Reason, info, with_info};
 use dray_scheduler_core::Op;
 use dray_scheduler_core::membership::MembershipChange;
 use futures::future::join_all;
@@ -69,15 +69,16 @@ pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
 
 /// The error with which `cluster` refuses calls from its former member `id`.
 pub fn removal(cluster: &Cluster, id: u64) -> Status {
-    Reason::SchedulerRemoved
-        .status(format!("scheduler {id} was removed from cluster {}", cluster.cluster_id()))
+    let cluster_id = cluster.cluster_id();
+    let message = format!("scheduler {id} was removed from cluster {cluster_id}");
+    with_info(&Reason::SchedulerRemoved.status(message), CLUSTER_ID_KEY, cluster_id)
 }
 
 /// Whether an error says that this scheduler was removed from its own cluster, and not from another
 /// with the same CA.
 pub fn is_removal(cluster: &Cluster, error: &Status) -> bool {
     Reason::of(error) == Some(Reason::SchedulerRemoved)
-        && error.message() == removal(cluster, cluster.id()).message()
+        && info(error, CLUSTER_ID_KEY) == Some(cluster.cluster_id())
 }
 
 /// A leader reschedules a lost node's tasks after its own `loss_ms`. If the previous leader granted

@@ -9,7 +9,7 @@ use dray_client::Channel;
 use dray_client::{Kind, Selection};
 use dray_pki::connect::ExpectedPeer;
 use dray_pki::tls::Credentials;
-use dray_proto::status::{Reason, violations};
+use dray_proto::status::{LINE_KEY, Reason, info, violations};
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use futures::TryStreamExt;
@@ -161,25 +161,22 @@ async fn manifests_are_applied_as_one_change() {
     };
 
     WorkloadServiceClient::new(admin.clone()).apply_workload(workload("db", 0)).await.unwrap();
-    // The parser refuses the first request, and the state machine the second.
+    // Validation refuses the first request, the state machine the second, and the parser the third.
     for (request, why, field, line) in [
         (
             manifests("", "replicas: 1000000"),
             Reason::InvalidField,
             "manifests[1].spec.replicas",
-            "line 13: ",
+            "13",
         ),
-        (
-            manifests("etag: stale", ""),
-            Reason::EtagMismatch,
-            "manifests[1].metadata.etag",
-            "line 11: ",
-        ),
+        (manifests("etag: stale", ""), Reason::EtagMismatch, "manifests[1].metadata.etag", "11"),
+        (manifests("", "replica: 1"), Reason::InvalidField, "manifests[1].spec.replica", "13"),
     ] {
         let refused = apply(request).await.unwrap_err();
         let [violation, ..] = &violations(&refused)[..] else { panic!("{refused:?}") };
         assert_eq!((Reason::of(&refused), violation.field.as_str()), (Some(why), field));
-        assert!(violation.problem.starts_with(line), "{violation}");
+        assert!(violation.problem.starts_with(&format!("line {line}: ")), "{violation}");
+        assert_eq!(info(&refused, LINE_KEY).as_deref(), Some(line));
     }
 
     let dry_run = wire::ApplyRequest { validate_only: true, ..manifests("", "") };

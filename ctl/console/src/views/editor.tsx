@@ -68,7 +68,7 @@ function Form(props: { name: string; text: string; onDiscard: () => void }) {
   const [[isBusy, error], setState] = useState<[boolean, ApiError?]>([false]);
   const mayEdit = mayOperate(name || "*");
   const syntax = parseAllDocuments(text).flatMap((document) => document.errors)[0];
-  const badLine = syntax?.linePos?.[0].line ?? Number(error?.message.match(/line (\d+)/)?.[1]);
+  const badLine = syntax?.linePos?.[0].line ?? error?.line;
   const edit = (next: string) => (drafts.set(name, next), setText(next));
   const review = async () => {
     setState([true]);

@@ -16,8 +16,11 @@ const MAX_PARALLEL_UPLOADS: usize = 4;
 
 /// This node can't connect to a registry. Another node may be able to.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct RegistryUnreachable(String);
+#[error("{cause}; {advice}")]
+pub(crate) struct RegistryUnreachable {
+    pub(crate) cause: String,
+    advice: String,
+}
 
 /// Validates a registry's settings and, if they include a password, tries to log in.
 pub(crate) async fn check(settings: &v1::RegistrySettings) -> Result<v1::LoginRegistryResponse> {
@@ -163,9 +166,9 @@ Some(RegistryError::Unreachable(_)) if host.starts_with("localhost") || host.sta
         }
         Some(_) | None => return error.context(host.to_owned()),
     };
-    let message = format!("{host}: {error:#}; {advice}");
+    let cause = format!("{host}: {error:#}");
     match error.downcast_ref() {
-        Some(RegistryError::Unreachable(_)) => RegistryUnreachable(message).into(),
-        Some(_) | None => anyhow!(message),
+        Some(RegistryError::Unreachable(_)) => RegistryUnreachable { cause, advice }.into(),
+        Some(_) | None => anyhow!("{cause}; {advice}"),
     }
 }

@@ -211,6 +211,11 @@ fn error() -> Value {
                            `type.googleapis.com/google.rpc.BadRequest`."),
             "reason": { "type": "string", "description": "Why the call failed. Releases may add reasons.", "examples": reasons },
             "domain": text("Always `dray`."),
+            "metadata": {
+                "type": "object",
+                "description": "Facts for programs, such as the `line` of a manifest's mistake.",
+                "additionalProperties": { "type": "string" },
+            },
             "fieldViolations": { "type": "array", "items": violation },
         },
     });

@@ -8,7 +8,7 @@ use dray_proto::internal::NodeImageEvent;
 use dray_proto::internal::node_image_event::Event;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_proto::rpc::Streaming;
-use dray_proto::status::{Reason, root_cause};
+use dray_proto::status::{CAUSE_KEY, Reason, info, root_cause};
 use futures::{Stream, stream};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -79,8 +79,11 @@ where
             return Err(error);
         };
 
-        // Drop the advice after the semicolon: it only applies when no node is left.
-        let cause = error.message().split(';').next().unwrap_or_default();
+        // The advice in a registry's error only applies when no node is left.
+        let cause = match info(&status, CAUSE_KEY) {
+            Some(cause) => format!("{node}: {cause}"),
+            None => error.message().to_owned(),
+        };
         Ok(Some((
             node,
             NodeImageEvent { event: Some(Event::Note(format!("{cause}; trying {next}"))) },
