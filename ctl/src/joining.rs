@@ -8,7 +8,7 @@ use dray_proto::time;
 use dray_proto::v1::trust_service_client::TrustServiceClient;
 use dray_proto::v1::{
     CreateJoinTokenRequest, DeleteJoinTokenRequest, GetJoinTokensRequest, GetJoinTokensResponse,
-    JoinToken, JoinTokenKind, Node,
+    JoinToken, JoinTokenKind, Node, UnapprovedNode,
 };
 
 use crate::cluster_status;
@@ -92,8 +92,10 @@ pub(crate) async fn delete_token(client: &Client, id: &str) -> Result<()> {
 pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node> {
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
-        let claims = cluster_status::status(client).await?.unapproved_nodes.remove(name);
-        if let Some(claims) = claims.filter(|claims| claims.starts_with("the address")) {
+        let unapproved = find_unapproved(name, client).await?;
+        if let Some(UnapprovedNode { claims, peer_address, .. }) = unapproved
+            && !peer_address.is_empty()
+        {
             bail!(
                 "node/{name} claims {claims}; if that is right, run `clusterctl node approve \
                  {name}`"
@@ -110,6 +112,12 @@ pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node
         "node/{name} has joined, but its agent doesn't connect; see `journalctl -u \
          dray-node-agent` on the machine"
     )
+}
+
+/// Returns what a node claims beyond what an admin has allowed.
+pub(crate) async fn find_unapproved(name: &str, client: &Client) -> Result<Option<UnapprovedNode>> {
+    let all = cluster_status::status(client).await?.unapproved_nodes;
+    Ok(all.into_iter().find(|node| node.name == name))
 }
 
 fn parse_label(text: &str) -> Result<(String, String)> {

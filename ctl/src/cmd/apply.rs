@@ -385,9 +385,7 @@ fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Printer) -> a
         out.line(format_args!("workload/{name} {}{dry}", enum_name::change(response.change())))?;
     }
 
-    for warning in
-        response.warnings.iter().filter(|warning| !project::is_expected_warning(warning, response))
-    {
+    for warning in &response.warnings {
         out.warning(format_args!("workload/{name}: {warning}"));
     }
 

@@ -28,7 +28,7 @@ pub(crate) struct StatusView<'a> {
     refused_nodes: BTreeMap<&'a str, &'a str>,
     /// The nodes that claim more than an admin has allowed, each with those claims.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    unapproved_nodes: &'a BTreeMap<String, String>,
+    unapproved_nodes: BTreeMap<&'a str, &'a str>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     unconnected_nodes: &'a [String],
     key_number: u32,
@@ -101,7 +101,11 @@ impl<'a> StatusView<'a> {
             generation: status.generation,
             hold: status.hold.as_ref().map(|hold| &hold.nodes),
             refused_nodes: refused_nodes(status),
-            unapproved_nodes: &status.unapproved_nodes,
+            unapproved_nodes: status
+                .unapproved_nodes
+                .iter()
+                .map(|node| (node.name.as_str(), node.claims.as_str()))
+                .collect(),
             unconnected_nodes: &status.unconnected_nodes,
             key_number: status.key_number,
             key_rotation: &status.key_rotation,

@@ -105,13 +105,9 @@ impl WaitGoal {
         status.is_some_and(|status| started.count() >= status.wanted as usize)
     }
 
-    /// Puts the workload's name before a verdict's message, unless the message is about a task.
+    /// Puts the workload's name before a verdict's message.
     fn describe(&self, message: &str) -> String {
-        if message.starts_with("task/") {
-            message.into()
-        } else {
-            format!("workload/{}: {message}", self.workload)
-        }
+        format!("workload/{}: {message}", self.workload)
     }
 }
 

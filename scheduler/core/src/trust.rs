@@ -69,6 +69,17 @@ pub struct Machine {
     underlay_ip: Ipv4Addr,
 }
 
+/// What a node claims beyond what an admin has allowed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnapprovedClaims {
+    /// The agent's address and the underlay IP, if either isn't the allowed one.
+    pub addresses: Option<(SocketAddr, Ipv4Addr)>,
+    /// Whether the node claims other labels, or more capacity.
+    pub labels_or_capacity: bool,
+    /// All of the claims, for people.
+    pub text: String,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
     /// The hash of the token's secret.
@@ -220,7 +231,7 @@ impl Trust {
     }
 
     /// Returns the nodes that claim more than is allowed, each with that excess.
-    pub fn unapproved(&self) -> impl Iterator<Item = (&NodeName, String)> {
+    pub fn unapproved(&self) -> impl Iterator<Item = (&NodeName, UnapprovedClaims)> {
         let current = self.nodes.iter().filter(|(_, one)| one.idle_since_ms.is_none());
         current.filter_map(|(node, one)| Some((node, one.unapproved()?)))
     }
@@ -244,17 +255,28 @@ impl Trust {
 }
 
 impl Enrollment {
-    /// Describes what the node claims beyond what is allowed.
-    pub fn unapproved(&self) -> Option<String> {
+    /// Returns what the node claims beyond what is allowed.
+    pub fn unapproved(&self) -> Option<UnapprovedClaims> {
         let Claims { labels, machine } = self.claims.as_ref()?;
         let allowed = self.machine.as_ref()?;
+        let other_address = machine.other_address(allowed);
+
         let added = labels.iter().filter(|(key, value)| self.labels.get(*key) != Some(value));
         let removed = self.labels.keys().filter(|key| !labels.contains_key(*key));
-        let mut all: Vec<String> = machine.other_address(allowed).into_iter().collect();
-        all.extend(added.map(|(key, value)| format!("label {key}={value}")));
-        all.extend(removed.map(|key| format!("no label {key}")));
-        all.extend(machine.excess(allowed));
-        (!all.is_empty()).then(|| all.join(", "))
+        let mut others: Vec<_> = added.map(|(key, value)| format!("label {key}={value}")).collect();
+        others.extend(removed.map(|key| format!("no label {key}")));
+        others.extend(machine.excess(allowed));
+        if other_address.is_none() && others.is_empty() {
+            return None;
+        }
+
+        Some(UnapprovedClaims {
+            addresses: other_address
+                .is_some()
+                .then_some((machine.peer_address, machine.underlay_ip)),
+            labels_or_capacity: !others.is_empty(),
+            text: other_address.into_iter().chain(others).collect::<Vec<_>>().join(", "),
+        })
     }
 }
 

@@ -1,14 +1,17 @@
 //! `ClusterService`: status, membership, backups and recovery.
 
+use dray_model::NodeName;
 use dray_proto::internal::VoterStatus;
 use dray_proto::rpc::Streaming;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
+use dray_scheduler_core::trust::UnapprovedClaims;
 use dray_scheduler_core::{Op, Reply, State};
 use tonic::{Request, Response, Status};
 use wire::cluster_service_server::ClusterService;
 
 use super::error::parse_field;
+use super::kind::text;
 use super::stream::ResponseStream;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
@@ -26,11 +29,7 @@ impl ClusterService for Api {
             key_number: state.trust().key_number(),
             key_rotation: rotation_blocker(&state, &statuses, self.cluster.now_ms())
                 .unwrap_or_default(),
-            unapproved_nodes: state
-                .trust()
-                .unapproved()
-                .map(|(node, claims)| (node.to_string(), claims))
-                .collect(),
+            unapproved_nodes: state.trust().unapproved().map(render_unapproved).collect(),
             unconnected_nodes: state.trust().unconnected().map(ToString::to_string).collect(),
             token_expires_at: self
                 .caller
@@ -143,5 +142,16 @@ fn render_scheduler(state: &State, status: VoterStatus) -> wire::SchedulerStatus
         cluster_id: status.cluster_id,
         refused_nodes: status.refused_nodes,
         backup_error: status.backup_error,
+    }
+}
+
+fn render_unapproved((node, claims): (&NodeName, UnapprovedClaims)) -> wire::UnapprovedNode {
+    let (peer_address, underlay_ip) = claims.addresses.unzip();
+    wire::UnapprovedNode {
+        name: node.to_string(),
+        claims: claims.text,
+        peer_address: text(peer_address.as_ref()),
+        underlay_ip: text(underlay_ip.as_ref()),
+        labels_or_capacity: claims.labels_or_capacity,
     }
 }

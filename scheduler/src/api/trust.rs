@@ -127,7 +127,8 @@ impl TrustService for Api {
             request.into_inner();
         let node: NodeName = parse_field(&name, "name")?;
         let enrollment = self.read(|state| state.trust().nodes.get(&node).cloned()).await?;
-        let text = enrollment.as_ref().and_then(Enrollment::unapproved).unwrap_or_default();
+        let unapproved = enrollment.as_ref().and_then(Enrollment::unapproved);
+        let text = unapproved.map(|claims| claims.text).unwrap_or_default();
         if !expected.is_empty() && expected != text && enrollment.is_some() {
             return Err(refusal_status(TrustError::ClaimsChanged { node }.into()));
         }

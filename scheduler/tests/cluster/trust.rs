@@ -154,7 +154,10 @@ async fn node_is_limited_approved_and_revoked() {
     };
     assert_eq!(labels().await, 0);
 
-    let claims = lab.status(1).await.unapproved_nodes["node-1"].clone();
+    let unapproved = lab.status(1).await.unapproved_nodes.remove(0);
+    assert_eq!((unapproved.name.as_str(), unapproved.peer_address.as_str()), ("node-1", ""));
+    assert!(unapproved.labels_or_capacity);
+    let claims = unapproved.claims;
 
     let moved = internal::Hello { underlay_ip: "10.77.0.9".into(), ..greedy };
     assert_refused(
@@ -162,6 +165,7 @@ async fn node_is_limited_approved_and_revoked() {
         Reason::NodeNotApproved,
         "10.77.0.9",
     );
+    assert_eq!(lab.status(1).await.unapproved_nodes[0].underlay_ip, "10.77.0.9");
 
     let approve =
         |claims| wire::ApproveNodeRequest { name: "node-1".into(), claims, validate_only: false };

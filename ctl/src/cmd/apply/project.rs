@@ -315,16 +315,6 @@ pub(crate) async fn retry_failed(
     Ok(())
 }
 
-/// Whether a scheduler's warning can be hidden because it is normal for a Compose project: a
-/// network policy (`allowFrom`) names a workload that doesn't exist yet, since it is applied later.
-pub(crate) fn is_expected_warning(warning: &str, response: &ApplyWorkloadResponse) -> bool {
-    response
-        .workload
-        .as_ref()
-        .is_some_and(|workload| workload.metadata().labels.contains_key(PROJECT_LABEL))
-        && warning.starts_with("allowFrom: workload ")
-}
-
 /// Returns the container image for a Compose `build` section, first building it if `policy`
 /// requires. Returns `None` if the cluster lacks the image and building is disabled.
 async fn ensure_image(

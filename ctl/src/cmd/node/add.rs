@@ -16,12 +16,12 @@ use dray_model::installed::AGENT_PORT;
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::{
     ApproveNodeRequest, Cluster, CreateJoinTokenRequest, JoinTokenKind, Node, SchedulerStatus,
-    Volume,
+    UnapprovedNode, Volume,
 };
 
 use crate::cluster_status;
 use crate::connection::Connection;
-use crate::joining::{LabelFlags, wait_until_ready, with_token};
+use crate::joining::{LabelFlags, find_unapproved, wait_until_ready, with_token};
 use crate::machine::settings::Settings;
 use crate::machine::setup::POLL_INTERVAL;
 use crate::machine::{InstallFlags, Machine, SshFlags};
@@ -165,10 +165,17 @@ async fn approve_address(
     client: &Client,
 ) -> Result<()> {
     let Some((name, address)) = name.zip(address) else { return Ok(()) };
-    let claims = format!("the address {address}:{AGENT_PORT}");
-    while cluster_status::status(client).await?.unapproved_nodes.get(name) != Some(&claims) {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let is_only_new_address = |node: &UnapprovedNode| {
+        node.peer_address == format!("{address}:{AGENT_PORT}")
+            && node.underlay_ip == address.to_string()
+            && !node.labels_or_capacity
+    };
+    let claims = loop {
+        match find_unapproved(name, client).await?.filter(is_only_new_address) {
+            Some(node) => break node.claims,
+            None => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    };
 
     let started = Instant::now();
     while client.find::<Node>(name).await?.as_ref().is_some_and(is_ready) {

@@ -165,6 +165,7 @@ fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Resu
     };
 
     if let Some(claims) = new.unapproved().filter(|now| before.as_ref() != Some(now)) {
+        let claims = claims.text;
         state.warn(
             node,
             "NotApproved",
@@ -190,7 +191,9 @@ fn approve(state: &mut State, name: &NodeName, claims: Option<&Claims>) -> Resul
         return Err(TrustError::ClaimsChanged { node: name.clone() }.into());
     }
 
-    let Some((claims, text)) = claims.zip(old.unapproved()) else { return Ok(()) };
+    let Some((claims, text)) = claims.zip(old.unapproved().map(|found| found.text)) else {
+        return Ok(());
+    };
     let Claims { labels, machine } = claims.clone();
     state
         .trust_mut()

@@ -8,6 +8,7 @@ use dray_model::resources::MemoryBytes;
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadKind, WorkloadSpec};
 use dray_model::update::RevisionOrigin;
 use dray_model::validate::{Violation, violations};
+use dray_model::volume::PROJECT_LABEL;
 use dray_model::{Node, Volume, Workload};
 
 use super::checkpoints::forget_failed;
@@ -46,7 +47,7 @@ pub(super) fn apply(
     }
 
     if old.labels == *labels && old.spec == spec {
-        let warnings = warnings(state, name, Some(&old.spec), &spec);
+        let warnings = warnings(state, name, labels, Some(&old.spec), &spec);
         return Ok(Reply::Workload { change: WorkloadChange::Unchanged, warnings });
     }
 
@@ -173,7 +174,7 @@ fn create(
 ) -> OpResult {
     check_feasible(state, &spec.template)?;
     network::check_name(name)?;
-    let mut warnings = warnings(state, name, None, spec);
+    let mut warnings = warnings(state, name, labels, None, spec);
     put_new(state, name, labels, spec);
 
     if !spec.kind.is_job() && state.require_workload(name)?.service_ip.is_none() {
@@ -276,7 +277,7 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     }
 
     let is_readdressed = old.spec.floating_ip != spec.floating_ip;
-    let mut warnings = warnings(state, &old.name, Some(&old.spec), &spec);
+    let mut warnings = warnings(state, &old.name, &labels, Some(&old.spec), &spec);
 
     // A cron workload uses the new template from its next run; the active run isn't disturbed.
     let is_new_revision = (retemplated || is_readdressed) && spec.kind != WorkloadKind::Cron;
@@ -366,6 +367,7 @@ fn check_scales(workload: &Workload) -> Result<(), Refusal> {
 fn warnings(
     state: &State,
     name: &WorkloadName,
+    labels: &Labels,
     old: Option<&WorkloadSpec>,
     new: &WorkloadSpec,
 ) -> Vec<String> {
@@ -385,7 +387,11 @@ fn warnings(
         warnings.extend(network::shadowing_warning(state, name));
     }
 
-    warnings.extend(network::unknown_peers_warning(state, name, new));
+    // A Compose project's services admit each other, and are applied one by one.
+    if !labels.contains_key(PROJECT_LABEL) {
+        warnings.extend(network::unknown_peers_warning(state, name, new));
+    }
+
     if old.is_some_and(|old| old.node_loss() != new.node_loss()) {
         warnings.push(
             "the new onNodeLoss policy applies to each task from its next placement or migration; \

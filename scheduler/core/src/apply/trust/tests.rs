@@ -186,7 +186,8 @@ fn node_gets_only_what_is_allowed() {
     let mut greedy = NodeInfo { labels: labeled.labels, ..node_info(1, 4096) };
     greedy.capabilities.counted.insert("gpu".into(), 1);
     assert_eq!(attach(state, "key", &greedy), Ok(honest()));
-    let claims = "label pci=yes, no label zone, 4Gi memory, 1 gpu".into();
+    let text = "label pci=yes, no label zone, 4Gi memory, 1 gpu".into();
+    let claims = crate::trust::UnapprovedClaims { addresses: None, labels_or_capacity: true, text };
     assert_eq!(state.trust().unapproved().collect::<Vec<_>>(), [(&name("a"), claims)]);
 
     assert_eq!(
