@@ -101,12 +101,8 @@ async fn stale_etags_are_refused() {
         NodeServiceClient::new(admin.clone()).label_node(request).await
     };
 
-    // The node also changes by itself, when it misses heartbeats.
-    let stale = until("a current etag", || async {
-        let etag = node().await.metadata().etag.clone();
-        label("a", &etag).await.ok().map(|_| etag)
-    })
-    .await;
+    let stale = node().await.metadata().etag.clone();
+    label("a", &stale).await.unwrap();
     assert_eq!(reason(label("b", &stale).await), Reason::EtagMismatch);
     assert_eq!(node().await.metadata().labels["zone"], "a");
 

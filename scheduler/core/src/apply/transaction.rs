@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn etag_of_a_node_changes_with_its_record() {
+    fn etag_of_a_node_changes_with_its_settings() {
         let mut state = cluster(1);
         let given = state.etag(&Change::Node(node(1))).unwrap();
         run(&mut state, if_match(&given, Op::Cordon { node: node(1) })).unwrap();

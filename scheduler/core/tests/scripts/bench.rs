@@ -195,6 +195,10 @@ impl Bench {
         }
     }
 
+    pub(crate) fn state(&self) -> &State {
+        &self.state
+    }
+
     fn progress(&mut self, args: &ScriptArgs<'_>) -> Vec<String> {
         let status = TransferStatus {
             round: args.at(2).parse().unwrap(),

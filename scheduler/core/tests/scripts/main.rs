@@ -12,6 +12,7 @@ mod show;
 
 use bench::Bench;
 use dray_model::checkpoint::CHAIN_MAX;
+use dray_scheduler_core::Change;
 
 /// Runs a script and compares its output with the expected output.
 #[expect(clippy::disallowed_methods, reason = "writes files only when UPDATE_SCRIPTS is set")]
@@ -182,6 +183,45 @@ fn checkpoint_chain_length_is_limited() {
     let refused = bench.run(&format!("checkpoint redis-0 mine base={last}"));
     assert!(refused[0].contains("is at the maximum chain length"), "{refused:?}");
     assert_eq!(bench.run("plan"), ["checkpoint redis-0 (due by the workload's checkpoint policy)"]);
+}
+
+#[test]
+fn etags_change_with_requests_but_not_with_status() {
+    let mut bench = with_checkpoint_policy("apply redis volume=data loss=wait");
+    for command in ["node node-2", "checkpoint redis-0 mine"] {
+        bench.run(command);
+    }
+
+    let task = Change::Task("redis-0".parse().unwrap());
+    let node = Change::Node("node-1".parse().unwrap());
+    let volume = Change::Volume("redis-0/data".parse().unwrap());
+    let checkpoint = Change::Checkpoint("mine".parse().unwrap());
+    let image = Change::Image("redis:7".into());
+    let migration = Change::Migration("m-1".parse().unwrap());
+    let objects = [&task, &node, &volume, &checkpoint, &image, &migration];
+
+    for (command, expected) in [
+        ("taken node-1 mine sha256:b", vec![]),
+        ("held node-2 mine sha256:b", vec![]),
+        ("report node-1 redis-0 Running restarts=1", vec![]),
+        ("pause-task redis-0", vec![&task]),
+        ("unpause-task redis-0", vec![&task]),
+        ("migrate redis-0 node-2", vec![&migration]),
+        ("reserve m-1", vec![]),
+        ("abort m-1 canceled", vec![]),
+        ("cordon node-1", vec![&node]),
+        ("lose node-1", vec![]),
+    ] {
+        let before = bench.state().clone();
+        let output = bench.run(command);
+        assert!(output.iter().all(|line| !line.starts_with("refused")), "{command}: {output:?}");
+
+        let after = bench.state();
+        let changed = objects.into_iter().filter(|one| before.etag(one) != after.etag(one));
+        assert_eq!(changed.collect::<Vec<_>>(), expected, "{command}");
+    }
+
+    assert!(objects.iter().all(|one| bench.state().etag(one).is_some()));
 }
 
 #[test]
