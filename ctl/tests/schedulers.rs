@@ -61,7 +61,7 @@ fn workload_with(name: &str, is_ready: bool, failed: bool, message: &str) -> wir
 }
 
 /// Reports that every workload of the request was created.
-fn applied(request: wire::ApplyRequest) -> wire::ApplyResponse {
+fn applied(request: wire::ApplyRequest) -> Vec<wire::ApplyResponse> {
     let created = |document: wire::Document| {
         let Some(wire::document::Object::Workload(asked)) = document.object else {
             panic!("not a workload")
@@ -72,13 +72,12 @@ fn applied(request: wire::ApplyRequest) -> wire::ApplyResponse {
         let change = wire::Change::Created.into();
         let response =
             wire::ApplyWorkloadResponse { workload: Some(workload), change, ..Default::default() };
-        wire::ApplyResult { result: Some(wire::apply_result::Result::Workload(response)) }
+        let result =
+            wire::ApplyResult { result: Some(wire::apply_result::Result::Workload(response)) };
+        wire::ApplyResponse { message: Some(wire::apply_response::Message::Result(result)) }
     };
 
-    wire::ApplyResponse {
-        pull: None,
-        results: request.documents.into_iter().map(created).collect(),
-    }
+    request.documents.into_iter().map(created).collect()
 }
 
 #[test]

@@ -71,7 +71,8 @@ class Client:
         if not isinstance(manifests, (str, bytes)):
             manifests = "\n---\n".join(json.dumps(manifest, ensure_ascii=False) for manifest in manifests)
         request = self._request("Apply", {"manifests": manifests, **fields})
-        results = self._retry(lambda: list(self._stub("Apply")(request)))[-1].results
+        responses = self._retry(lambda: list(self._stub("Apply")(request)))
+        results = [response.result for response in responses if response.HasField("result")]
         return [getattr(result, result.WhichOneof("result")) for result in results]
 
     def get(self, kind, name):

@@ -115,9 +115,16 @@ export async function write<T>(path: string, query: Query = {}, init: RequestIni
   }
 }
 
-/** Makes a call with one response that needs no request ID. */
+/** Makes a call that needs no request ID, and returns its last response. */
 export async function post<T>(path: string, query: Query = {}, init: RequestInit = {}): Promise<T> {
-  return checked(await (await send(path, query, { method: "POST", ...init })).json());
+  return (await postAll<T>(path, query, init)).at(-1)!;
+}
+
+/** Like `post`, but returns all responses. Each is one line of JSON. */
+export async function postAll<T>(path: string, query: Query, init: RequestInit): Promise<T[]> {
+  const body = await (await send(path, query, { method: "POST", ...init })).text();
+  const lines = body.trimEnd().split("\n");
+  return lines.map((line) => checked<T>(JSON.parse(line)));
 }
 
 /** Yields the messages of a stream. Unlike a WebSocket, it makes a fast sender wait. */

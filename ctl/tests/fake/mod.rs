@@ -21,7 +21,7 @@ type StreamHandler<Q, A> = Box<dyn Fn(Q) -> Vec<Result<A, Status>> + Send + Sync
 
 /// The RPC handlers of a fake scheduler. RPCs without a handler return `Unimplemented`.
 pub(crate) struct Script {
-    pub(crate) apply: Handler<wire::ApplyRequest, wire::ApplyResponse>,
+    pub(crate) apply: Handler<wire::ApplyRequest, Vec<wire::ApplyResponse>>,
     pub(crate) delete: Handler<wire::DeleteWorkloadRequest, wire::Workload>,
     pub(crate) drain: Handler<wire::DrainNodeRequest, wire::DrainNodeResponse>,
     /// Serves `GetNode`, and `WaitNode` by the first condition.

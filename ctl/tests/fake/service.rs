@@ -82,7 +82,10 @@ fn route(script: Arc<Script>, call: http::Request<Body>) -> Reply {
     }
 
     match method.as_str() {
-        "Apply" => unary(call, move |request| (script.apply)(request)),
+        "Apply" => streamed(call, move |request| match (script.apply)(request) {
+            Ok(responses) => stream::iter(responses).map(Ok).boxed(),
+            Err(status) => stream::iter([Err(status)]).boxed(),
+        }),
         "DeleteWorkload" => unary(call, move |request| (script.delete)(request)),
         "DrainNode" => unary(call, move |request| (script.drain)(request)),
         "CreateMigration" => unary(call, move |request| (script.create_migration)(request)),

@@ -46,9 +46,7 @@ func main() {
 
 	applying := must(dray.NewApplyServiceClient(conn).Apply(ctx, &dray.ApplyRequest{Manifests: manifest}))
 	for response, err := applying.Recv(); err != io.EOF; response, err = applying.Recv() {
-		for _, result := range must(response, err).Results {
-			fmt.Println(result.GetWorkload().GetChange())
-		}
+		fmt.Println(must(response, err).GetResult().GetWorkload().GetChange())
 	}
 	must(workloads.WaitWorkload(ctx, &dray.WaitWorkloadRequest{Name: "hello-go"}))
 	tasks := must(dray.NewTaskServiceClient(conn).ListTasks(ctx, &dray.ListTasksRequest{Filter: "workload=hello-go"}))

@@ -22,6 +22,7 @@ use dray_scheduler_core::command::{Precondition, SecretWrite};
 use dray_scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
 use futures::{StreamExt, stream};
 use tonic::{Code, Request, Status};
+use wire::apply_response::Message;
 use wire::apply_result::Result as Applied;
 use wire::apply_service_server::ApplyService;
 
@@ -113,11 +114,12 @@ impl ApplyService for Api {
         Ok(produce(move |out| async move {
             let (_, results) =
                 api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
-            let results = results
-                .into_iter()
-                .map(|result| wire::ApplyResult { result: Some(result) })
-                .collect();
-            out.send(wire::ApplyResponse { pull: None, results }).await
+
+            for result in results {
+                let result = wire::ApplyResult { result: Some(result) };
+                out.send(wire::ApplyResponse { message: Some(Message::Result(result)) }).await?;
+            }
+            Ok(())
         }))
     }
 }

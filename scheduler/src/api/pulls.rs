@@ -154,7 +154,8 @@ impl Api {
                 None => continue,
             }
 
-            let response = wire::ApplyResponse { pull: Some(pull), results: Vec::new() };
+            let message = Some(wire::apply_response::Message::Pull(pull));
+            let response = wire::ApplyResponse { message };
             match progress {
                 // Otherwise, by not reading, a tenant could have a node store an image that is
                 // never counted.

@@ -144,16 +144,19 @@ fn manifests(metadata: &str, spec: &str) -> wire::ApplyRequest {
 #[tokio::test(flavor = "multi_thread")]
 async fn manifests_are_applied_as_one_change() {
     use wire::Change::{Created, Unchanged, Updated};
+    use wire::apply_response::Message;
+    use wire::apply_result::Result as Applied;
 
     let (_lab, admin) = TestCluster::start_single().await;
     let apply = async |request: wire::ApplyRequest| {
         let responses = ApplyServiceClient::new(admin.clone()).apply(request).await?.into_inner();
-        let last = responses.try_collect::<Vec<_>>().await?.pop().unwrap();
-        let change = |one: wire::ApplyResult| match one.result {
-            Some(wire::apply_result::Result::Workload(applied)) => applied.change(),
+        let change = |response: wire::ApplyResponse| match response.message {
+            Some(Message::Result(wire::ApplyResult {
+                result: Some(Applied::Workload(applied)),
+            })) => applied.change(),
             other => panic!("{other:?}"),
         };
-        Ok::<_, Status>(last.results.into_iter().map(change).collect::<Vec<_>>())
+        responses.map_ok(change).try_collect::<Vec<_>>().await
     };
 
     WorkloadServiceClient::new(admin.clone()).apply_workload(workload("db", 0)).await.unwrap();

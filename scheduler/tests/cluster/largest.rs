@@ -171,6 +171,31 @@ async fn large_catalog_is_sent_in_parts() {
     assert_eq!(catalog(&lab, 1).await.len(), WORKLOADS);
 }
 
+/// The result of an update has the spec twice, so these results exceed the 4 MiB that a gRPC client
+/// accepts in one message.
+#[tokio::test(flavor = "multi_thread")]
+async fn results_of_large_apply_reach_default_client() {
+    const WORKLOADS: usize = 24;
+
+    let (_lab, admin) = TestCluster::start_single().await;
+    for letter in ["a", "b"] {
+        let argument = letter.repeat(100 << 10);
+        let manifest = |i| {
+            format!(
+                "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: w{i}}}, spec: \
+                 {{replicas: 0, template: {{containers: [{{image: 'redis:7', \
+                 args: [{argument}]}}]}}}}}}"
+            )
+        };
+        let manifests: Vec<_> = (0..WORKLOADS).map(manifest).collect();
+        let responses = apply(&admin, manifests.join("\n---\n")).await.unwrap();
+
+        let bytes: usize = responses.iter().map(prost::Message::encoded_len).sum();
+        assert_eq!(responses.len(), WORKLOADS);
+        assert!(letter == "a" || bytes > 4 << 20, "{bytes}");
+    }
+}
+
 async fn apply(
     channel: &Channel,
     manifests: String,

@@ -2,7 +2,7 @@
 import { structuredPatch } from "diff";
 import { useState } from "preact/hooks";
 import { isMap, parseAllDocuments, Scalar, stringify } from "yaml";
-import { type Api, type ApiError, asApiError, get, pathOf, post, write } from "../api";
+import { type Api, type ApiError, asApiError, get, pathOf, postAll, write } from "../api";
 import { plain } from "../format";
 import { useLoad } from "../live";
 import { Badge, Page, Panel, Problem, Show } from "../parts/basics";
@@ -124,7 +124,8 @@ type Change = { object: string; change: Api<"Change">; diff: string[]; warnings:
 
 /** Applies manifests as a dry run. Only workloads get a diff: a secret's values aren't shown. */
 async function preview(text: string, edited: string): Promise<Change[]> {
-  const { results } = await post<Api<"ApplyResponse">>("manifests:apply", { validateOnly: true }, { body: text });
+  const responses = await postAll<Api<"ApplyResponse">>("manifests:apply", { validateOnly: true }, { body: text });
+  const results = responses.flatMap(({ result }) => result ?? []);
   return Promise.all(
     results.map(async ({ workload, secret, config, object }) => {
       if (!workload?.workload) {

@@ -1,11 +1,12 @@
 //! Sends `Apply` requests, shows their image pulls, and traces their errors back to the manifests.
 
-use anyhow::Context;
+use anyhow::ensure;
 use dray_api::manifest::Definition;
-use dray_client::{CallError, Channel, Client, RESPONSE_BYTES_MAX, request_id};
+use dray_client::{CallError, Channel, Client, request_id};
 use dray_model::validate::Violation;
 use dray_proto::rpc::Streaming;
 use dray_proto::status::{Reason, root_cause, violations};
+use dray_proto::v1::apply_response::Message;
 use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::apply_service_client::ApplyServiceClient;
 use dray_proto::v1::{ApplyRequest, ApplyResponse, Document, PullProgress};
@@ -16,7 +17,7 @@ use crate::output::Printer;
 use crate::output::image_progress::ProgressLine;
 use crate::wait::with_timeout;
 
-/// How often a request is sent if its scheduler or the leader fails during a pull.
+/// How often a request is sent if its scheduler or the leader fails after its first message.
 const APPLY_ATTEMPTS: u32 = 3;
 
 /// The first message of a response, and the rest.
@@ -68,9 +69,7 @@ pub(crate) async fn send(
 /// Also reads the first message, so that the client fails over if a scheduler fails before any
 /// pull.
 async fn open(channel: Channel, request: ApplyRequest) -> Result<Response<Opened>, Status> {
-    let mut service =
-        ApplyServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let mut responses = service.apply(request).await?.into_inner();
+    let mut responses = ApplyServiceClient::new(channel).apply(request).await?.into_inner();
     Ok(Response::new((responses.message().await?, responses)))
 }
 
@@ -79,19 +78,24 @@ async fn follow(
     out: &mut Printer,
 ) -> anyhow::Result<Vec<Applied>> {
     let mut line = ProgressLine::new(out);
-    loop {
-        let response = next.context("the scheduler closed the stream unexpectedly; try again")?;
-        let Some(PullProgress { image, progress, note }) = response.pull else {
-            return Ok(response.results.into_iter().filter_map(|one| one.result).collect());
-        };
-
-        match progress {
-            Some(progress) => line.update(&format!("pulling {image}"), progress, out),
-            None => line.note(&format!("pulling {image}"), &note, out),
+    let mut results = Vec::new();
+    while let Some(response) = next {
+        match response.message {
+            Some(Message::Pull(PullProgress { image, progress: Some(progress), .. })) => {
+                line.update(&format!("pulling {image}"), progress, out);
+            }
+            Some(Message::Pull(PullProgress { image, note, .. })) => {
+                line.note(&format!("pulling {image}"), &note, out);
+            }
+            Some(Message::Result(applied)) => results.extend(applied.result),
+            None => {}
         }
 
         next = responses.message().await.map_err(CallError::from)?;
     }
+
+    ensure!(!results.is_empty(), "the scheduler closed the stream unexpectedly; try again");
+    Ok(results)
 }
 
 /// Whether a request failed because of a scheduler, and not because of a registry or a manifest.
