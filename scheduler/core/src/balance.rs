@@ -14,6 +14,7 @@
 //! No pass undoes an earlier one, and a task's migration price doubles with each recent migration,
 //! so the balancer converges under constant load.
 
+mod assess;
 mod autoscale;
 mod capacity;
 mod consolidate;
@@ -25,11 +26,13 @@ mod rules;
 
 use std::collections::BTreeMap;
 
+pub use assess::{Decision, NodeAssessment, TaskAssessment};
 use dray_model::NodeName;
 use dray_model::balancer::BalancerMode;
 pub use explain::{Explanation, explain_node, explain_task, recommended_requests};
 use planner::Planner;
 pub use planner::expected_freeze_ms;
+pub use relief::Tradeoff;
 pub use rounds::Balancer;
 
 pub use crate::command::RebalanceTrigger;

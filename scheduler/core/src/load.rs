@@ -63,6 +63,16 @@ impl Demand {
         }
     }
 
+    /// Returns the demand of the last 30 seconds.
+    #[expect(clippy::cast_possible_truncation, reason = "only a fraction of a byte is cut off")]
+    pub fn current(&self) -> ResourceAmounts {
+        ResourceAmounts {
+            cpu_millis: millis(self.cpu[0]),
+            memory_bytes: self.memory_bytes as u64,
+            ..ResourceAmounts::default()
+        }
+    }
+
     /// Returns the weighted mean CPU demand, in cores.
     pub(crate) fn mean_cores(&self) -> f32 {
         self.cpu.iter().zip(&SAMPLE_WEIGHTS).map(|(cores, weight)| cores * weight).sum()

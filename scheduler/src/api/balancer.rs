@@ -8,7 +8,10 @@ use dray_model::{NodeName, TaskId, WorkloadName};
 use dray_proto::convert::usage_sample;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use dray_scheduler_core::balance::{self, BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
+use dray_scheduler_core::balance::{
+    self, BalancePlan, Decision, Explanation, MIGRATIONS_MAX, NodeAssessment, RebalanceTrigger,
+    TaskAssessment,
+};
 use dray_scheduler_core::command::PlannedMigration;
 use dray_scheduler_core::load::{ClusterLoad, Metrics, NodeLoad};
 use dray_scheduler_core::{Op, State};
@@ -171,26 +174,67 @@ impl BalancerService for Api {
                 }
             })
         };
-        let all = self.read(explain).await??.into_iter();
-        let all = all.map(|(topic, text)| wire::Explanation { topic: topic.into(), text });
-        Ok(Response::new(wire::ExplainResponse { items: all.collect() }))
+        Ok(Response::new(render_explanation(self.read(explain).await??)))
+    }
+}
+
+fn render_explanation(Explanation { lines, node, tasks }: Explanation) -> wire::ExplainResponse {
+    let item = |(topic, text): (&str, String)| wire::Explanation { topic: topic.into(), text };
+    wire::ExplainResponse {
+        items: lines.into_iter().map(item).collect(),
+        node: node.map(render_node_assessment),
+        tasks: tasks.into_iter().map(render_task_assessment).collect(),
+    }
+}
+
+fn render_node_assessment(node: NodeAssessment) -> wire::NodeAssessment {
+    wire::NodeAssessment {
+        name: node.name.into(),
+        load: Some(render_shares(&node.load)),
+        average_cpu_permille: millis(node.average_cpu_share),
+        contention_cost_millis: millis(node.load.cost()),
+        min_migration_cost_millis: millis(node.min_price),
+    }
+}
+
+fn render_task_assessment(task: TaskAssessment) -> wire::TaskAssessment {
+    let (decision, target) = match task.decision {
+        Decision::Stays => (wire::BalancerDecision::Stays, None),
+        Decision::Planned { target } => (wire::BalancerDecision::Planned, Some(target)),
+        Decision::Migrating { target } => (wire::BalancerDecision::Migrating, Some(target)),
+    };
+
+    wire::TaskAssessment {
+        task: task.task.into(),
+        decision: decision.into(),
+        target: text(target.as_ref()),
+        demand: task.demand.map(|demand| demand.current().into()),
+        expected_freeze: from_ms(task.expected_freeze_ms),
+        tradeoff: task.tradeoff.map(|tradeoff| wire::MigrationTradeoff {
+            target: text(tradeoff.target.as_ref()),
+            relief_millis: millis(tradeoff.relief),
+            target_cost_millis: millis(tradeoff.target_cost),
+            migration_cost_millis: millis(tradeoff.price),
+        }),
+    }
+}
+
+fn render_shares(load: &NodeLoad) -> wire::LoadShares {
+    wire::LoadShares {
+        cpu_permille: millis(load.cpu_share()),
+        memory_permille: millis(load.memory_share()),
     }
 }
 
 /// Converts the load balancer's plan to an API response. Leaves the response's `migrations` empty,
 /// because migrations get their names only when they are created.
 fn render_plan(state: &State, loads: &ClusterLoad, plan: &BalancePlan) -> wire::RebalanceResponse {
-    let shares = |load: &NodeLoad| wire::LoadShares {
-        cpu_permille: millis(load.cpu_share()),
-        memory_permille: millis(load.memory_share()),
-    };
-
     let load = |name: &NodeName| {
         let before = loads.nodes.get(name);
         wire::NodeLoad {
             name: name.to_string(),
-            before: before.map(shares),
-            after: plan.loads.get(name).or(before).map(shares),
+            before: before.map(render_shares),
+            after: plan.loads.get(name).or(before).map(render_shares),
         }
     };
 

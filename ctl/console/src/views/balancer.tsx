@@ -103,6 +103,13 @@ function Timeline({ nodes, decisions }: { nodes: Api<"Node">[]; decisions: Api<"
   );
 }
 
+/** Offers the target of the balancer's current plan, or the best node if the plan no longer migrates the task. */
+function MigrateAsPlanned({ task }: { task: string }) {
+  const explained = useLoad(task, () => get<Api<"ExplainResponse">>(pathOf("tasks", task, "explain")));
+  if (!explained.data && !explained.error) return null;
+  return <Migrate task={task} to={explained.data?.tasks[0]?.target} />;
+}
+
 function Suggestions({ migrations, isExpected }: { migrations: Api<"Migration">[]; isExpected: boolean }) {
   const events = useWatch("events", "reason=MigrationSuggested").data ?? [];
   const open = [...new Map(events.map((event) => [event.object, event])).values()].filter(({ object, at }) => {
@@ -112,10 +119,10 @@ function Suggestions({ migrations, isExpected }: { migrations: Api<"Migration">[
     return !isFollowed && now.value - Date.parse(at) < SUGGESTION_LIFETIME_MS;
   });
   if (open.length === 0 && !isExpected) return null;
-  const apply = ({ object, message }: Api<"Event">) => {
+  const apply = ({ object }: Api<"Event">) => {
     const task = object.replace("task/", "");
     return (
-      <Action on={task} opens={<Migrate task={task} to={message?.match(/^to (\S+);/)?.[1]} />}>
+      <Action on={task} opens={<MigrateAsPlanned task={task} />}>
         Apply…
       </Action>
     );

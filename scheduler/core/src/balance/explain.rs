@@ -6,19 +6,30 @@ use dray_model::balancer::BalancerMode;
 use dray_model::usage::UsageHistory;
 use dray_model::{CpuMillis, MemoryBytes, MigrationReason, Node, Quantities, Task};
 
+use super::assess::{NodeAssessment, TaskAssessment, assess_node, assess_task};
 use super::capacity::PREEMPTION_DELAY_MAX_MS;
 use super::planner::Planner;
 use super::relief::{cores, explain_no_relief, percent};
 use super::rules::{check_current_node, evict};
 use super::{RebalanceTrigger, expected_freeze_ms, run_passes};
 use crate::command::PlannedMigration;
-use crate::load::{ClusterLoad, NodeLoad, TaskLoad};
+use crate::load::{ClusterLoad, TaskLoad};
 use crate::place::mebibytes;
 use crate::place::waiting::reason;
 use crate::state::State;
 
+/// What `clusterctl why` shows: sentences for people, and their numbers for programs.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Explanation {
+    pub lines: Vec<Line>,
+    /// The explained node, or the explained task's. `None` without recent metrics.
+    pub node: Option<NodeAssessment>,
+    /// The explained task if its node responds, or the explained node's busiest tasks.
+    pub tasks: Vec<TaskAssessment>,
+}
+
 /// One line of `clusterctl why` output: a one-word topic and its text.
-pub type Explanation = (&'static str, String);
+type Line = (&'static str, String);
 
 /// Maximum number of tasks listed when explaining a node.
 const TASKS_EXPLAINED: usize = 5;
@@ -38,15 +49,13 @@ pub fn recommended_requests(history: &UsageHistory) -> Option<Quantities> {
 }
 
 /// Explains a task's placement, and why the balancer will or won't migrate it.
-pub fn explain_task(
-    state: &State,
-    loads: &ClusterLoad,
-    task: &Task,
-    now_ms: u64,
-) -> Vec<Explanation> {
+pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64) -> Explanation {
     let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
     let node = state.node_of(task).filter(|_| !state.is_vacant(task));
-    let mut all: Vec<Explanation> = placement_history(state, task).collect();
+    let mut all: Vec<Line> = placement_history(state, task).collect();
+    let assessed = node.and_then(|node| assess_node(&planner, node));
+    let mut tasks = Vec::new();
+
     match node {
         None => {
             let later = || {
@@ -79,21 +88,19 @@ pub fn explain_task(
                 all.push(("Usage", format!("{cpu}, {memory} MiB of memory")));
             }
 
-            all.push((
-                "Node",
-                format!("{}: {}", node.name, describe(&planner, loads.nodes.get(&node.name))),
-            ));
+            all.push(("Node", format!("{}: {}", node.name, describe(assessed.as_ref()))));
             all.extend(failing_probes(state, node));
 
             all.push(verdict(&mut planner, task, node));
+            tasks.push(assess_task(&mut planner, task, node));
         }
     }
 
     all.extend(caveat(&planner));
-    all
+    Explanation { lines: all, node: assessed, tasks }
 }
 
-fn failing_probes(state: &State, node: &Node) -> Vec<Explanation> {
+fn failing_probes(state: &State, node: &Node) -> Vec<Line> {
     state
         .faults_of(node)
         .map(|(probe, fault)| ("Failing", format!("{probe}: {}", fault.message)))
@@ -101,14 +108,10 @@ fn failing_probes(state: &State, node: &Node) -> Vec<Explanation> {
 }
 
 /// Explains a node's load, and the balancer's decision for each of its busiest tasks.
-pub fn explain_node(
-    state: &State,
-    loads: &ClusterLoad,
-    node: &Node,
-    now_ms: u64,
-) -> Vec<Explanation> {
+pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64) -> Explanation {
     let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
-    let mut all = vec![("Load", describe(&planner, loads.nodes.get(&node.name)))];
+    let assessed = assess_node(&planner, node);
+    let mut all = vec![("Load", describe(assessed.as_ref()))];
     let closed = [
         (node.cordoned, "the node is cordoned"),
         (node.disk_pressure, "the node is under disk pressure"),
@@ -128,11 +131,13 @@ pub fn explain_node(
         arriving.map(|planned| ("Incoming", format!("{}; {}", planned.task, planned.reason))),
     );
 
-    let mut tasks: Vec<&Task> =
+    let mut busiest: Vec<&Task> =
         state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
-    tasks.sort_by_cached_key(|task| Reverse(planner.snapshot.demand(task).cpu[0].to_bits()));
+    busiest.sort_by_cached_key(|task| Reverse(planner.snapshot.demand(task).cpu[0].to_bits()));
 
-    for task in tasks.into_iter().take(TASKS_EXPLAINED) {
+    let mut tasks = Vec::new();
+    for task in busiest.into_iter().take(TASKS_EXPLAINED) {
+        tasks.push(assess_task(&mut planner, task, node));
         let (topic, text) = verdict(&mut planner, task, node);
         all.push((
             topic,
@@ -141,15 +146,12 @@ pub fn explain_node(
     }
 
     all.extend(caveat(&planner));
-    all
+    Explanation { lines: all, node: assessed, tasks }
 }
 
 /// Returns the event that put a task on its node, and any later preemptions and the latest aborted
 /// migration.
-fn placement_history<'a>(
-    state: &'a State,
-    task: &Task,
-) -> impl Iterator<Item = Explanation> + use<'a> {
+fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Line> + use<'a> {
     let object = format!("task/{}", task.id);
     let mut found = Vec::new();
     let events = state.events().iter().rev();
@@ -178,20 +180,22 @@ fn placement_history<'a>(
     found.into_iter().rev()
 }
 
-fn describe(planner: &Planner<'_>, load: Option<&NodeLoad>) -> String {
-    let Some(load) = load else { return "no recent metrics".into() };
+fn describe(node: Option<&NodeAssessment>) -> String {
+    let Some(node) = node else { return "no recent metrics".into() };
+
+    let load = &node.load;
     let cpu = percent(load.cpu_share());
     let memory = percent(load.memory_share());
-    let usual = percent(load.demand.mean_cores() / load.cores);
+    let usual = percent(node.average_cpu_share);
     let cost = cores(load.cost());
-    let least = cores(planner.min_price(load.cores));
+    let least = cores(node.min_price);
     format!(
         "CPU demand {cpu} (average {usual}), memory {memory}; contention cost {cost}, minimum \
          migration cost {least}"
     )
 }
 
-fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explanation {
+fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Line {
     if let Some(migration) = task.migration.and_then(|id| planner.state.migration(id)) {
         return (
             "Migrating",
@@ -241,7 +245,7 @@ fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
 
 /// Returns a note for `clusterctl why` on how the balancer's mode or its configured quiet hours
 /// restrict migrations.
-fn caveat(planner: &Planner<'_>) -> Option<Explanation> {
+fn caveat(planner: &Planner<'_>) -> Option<Line> {
     let mode = planner.state.balancer().mode;
     match (mode.migrates(), planner.is_quiet) {
         (false, _) => Some((

@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 
 use dray_model::balancer::BalancerMode;
 use dray_model::usage::millis;
-use dray_model::{CpuMillis, MigrationReason, Node, Task};
+use dray_model::{CpuMillis, MigrationReason, Node, NodeName, Task};
 
 use super::planner::Planner;
 use crate::load::{Demand, NodeLoad};
@@ -31,6 +31,19 @@ struct Candidate<'a> {
     /// Reduction in contention cost on the source node, minus the cost of the migration itself.
     relief: f32,
     constraints: Constraints,
+}
+
+/// What migrating a task would gain and cost, in cores of unmet demand.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Tradeoff {
+    /// `None` if the tradeoff covers only the task's own node.
+    pub target: Option<NodeName>,
+    /// By how much the contention cost of the task's node would fall.
+    pub relief: f32,
+    /// By how much the contention cost of the target would rise.
+    pub target_cost: f32,
+    /// The cost of the migration itself.
+    pub price: f32,
 }
 
 pub(super) fn relieve(planner: &mut Planner<'_>) {
@@ -279,13 +292,11 @@ pub(super) fn explain_no_relief(
     source: &Node,
 ) -> String {
     let name = &source.name;
-    let demand = &constraints.demand;
     let Some(load) = planner.snapshot.load(name).copied() else {
         return format!("{name} has reported no recent metrics");
     };
 
-    let relief = load.cost() - load.without(demand).cost();
-    let price = planner.price(task, load.cores);
+    let Tradeoff { relief, price, .. } = weigh(planner, task, constraints, &load, None);
     if load.cost() <= planner.min_price(load.cores) {
         let when = if planner.snapshot.loads().nodes.get(name) == Some(&load) {
             ""
@@ -307,19 +318,15 @@ pub(super) fn explain_no_relief(
         );
     }
 
-    let ranking = planner.rank(constraints.clone());
-    let added = |node: &Node| {
-        planner.snapshot.load(&node.name).map(|target| (target.added_cost(demand, &load), *target))
-    };
-    let known = ranking.nodes().filter_map(|node| Some((node, added(node)?)));
-    let Some((best, (added, best_load))) = known.min_by(|one, other| one.1.0.total_cmp(&other.1.0))
-    else {
-        return format!("no other node with recent metrics can run it: {}", ranking.tally());
+    let (best, best_load) = match best_target(planner, constraints, &load) {
+        Ok(found) => found,
+        Err(why) => return why,
     };
 
     let fit = |node| constraints.fit(&planner.snapshot, node).above_load();
     let target = &best.name;
-    let price = price + planner.volume_price(constraints, target, load.cores);
+    let Tradeoff { target_cost: added, price, .. } =
+        weigh(planner, task, constraints, &load, Some(target));
     if !accepts_load(&best_load, &load) {
         format!("the best target node, {target}, is also saturated")
     } else if relief - added <= price {
@@ -340,6 +347,46 @@ pub(super) fn explain_no_relief(
             "{target} has capacity; the task will migrate once it has enough metrics and both \
              nodes are below their migration limit"
         )
+    }
+}
+
+/// Returns the node, and its load, whose contention cost a task would raise the least.
+///
+/// # Errors
+/// A user-facing reason why there is no such node.
+pub(super) fn best_target<'a>(
+    planner: &mut Planner<'a>,
+    constraints: &Constraints,
+    source: &NodeLoad,
+) -> Result<(&'a Node, NodeLoad), String> {
+    let ranking = planner.rank(constraints.clone());
+    let added = |load: &NodeLoad| load.added_cost(&constraints.demand, source);
+
+    ranking
+        .nodes()
+        .filter_map(|node| Some((node, *planner.snapshot.load(&node.name)?)))
+        .min_by(|(_, one), (_, other)| added(one).total_cmp(&added(other)))
+        .ok_or_else(|| format!("no other node with recent metrics can run it: {}", ranking.tally()))
+}
+
+/// Computes what a task's migration from a node with the load `source` would gain and cost.
+pub(super) fn weigh(
+    planner: &Planner<'_>,
+    task: &Task,
+    constraints: &Constraints,
+    source: &NodeLoad,
+    target: Option<&NodeName>,
+) -> Tradeoff {
+    let demand = &constraints.demand;
+    let target_load = target.and_then(|name| planner.snapshot.load(name));
+    let volume_price =
+        target.map_or(0.0, |name| planner.volume_price(constraints, name, source.cores));
+
+    Tradeoff {
+        target: target.cloned(),
+        relief: source.cost() - source.without(demand).cost(),
+        target_cost: target_load.map_or(0.0, |load| load.added_cost(demand, source)),
+        price: planner.price(task, source.cores) + volume_price,
     }
 }
 

@@ -8,7 +8,9 @@ use dray_model::condition::Condition;
 use dray_model::job::JobRun;
 use dray_model::migration::{DirtyTracking, FreezeTrigger};
 use dray_model::update::Revision;
+use dray_model::usage::millis;
 use dray_model::{Checkpoint, MemoryBytes, Migration, Task, Volume, Workload};
+use dray_scheduler_core::balance::{Decision, Explanation, Tradeoff};
 use dray_scheduler_core::command::CheckpointRequest;
 use dray_scheduler_core::place::waiting::reason;
 use dray_scheduler_core::plan::PlanStep;
@@ -349,4 +351,34 @@ fn migration_assignment(m: &MigrationAssignment) -> String {
 
 pub(crate) fn service(workload: &Workload) -> String {
     format!("{} {}", workload.name, workload.service_ip.map_or("-".into(), |ip| ip.to_string()))
+}
+
+/// Formats the numbers of an explanation, in thousandths.
+pub(crate) fn assessments(explanation: &Explanation) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(node) = &explanation.node {
+        let numbers =
+            [node.load.cpu_share(), node.average_cpu_share, node.load.cost(), node.min_price];
+        let [cpu, average, cost, min_price] = numbers.map(millis);
+        lines
+            .push(format!("{} cpu={cpu} average={average} cost={cost} min={min_price}", node.name));
+    }
+
+    for task in &explanation.tasks {
+        let decision = match &task.decision {
+            Decision::Stays => "stays".into(),
+            Decision::Planned { target } => format!("is planned for {target}"),
+            Decision::Migrating { target } => format!("migrates to {target}"),
+        };
+        let cpu = task.demand.map_or(0, |demand| demand.current().cpu_millis);
+        lines.push(format!("{} {decision} cpu={cpu}", task.task));
+
+        if let Some(Tradeoff { target, relief, target_cost, price }) = &task.tradeoff {
+            let target = target.as_ref().map_or("nowhere", |node| node.as_str());
+            let [relief, added, price] = [*relief, *target_cost, *price].map(millis);
+            lines.push(format!("  to {target}: relief={relief} added={added} price={price}"));
+        }
+    }
+
+    lines
 }

@@ -29,7 +29,8 @@ impl Bench {
     /// use TASK... cpu= memory= [limited=yes]    sets the tasks' resource usage
     /// measure SECONDS [except=NODE]             advances time while the nodes report usage
     /// round [elected=now]                       runs one balancing round
-    /// rebalance [MOVES], why TASK|NODE, taint NODE [add= remove=], balancer [mode= eagerness= quiet=]
+    /// rebalance [MOVES], why TASK|NODE [numbers=yes]
+    /// taint NODE [add= remove=], balancer [mode= eagerness= quiet=]
     /// finish                                    completes all in-progress migrations
     /// apply NAME [cpu= priority= gpu= with= away= require= prefer= spread= strict= tolerate= automatic=no
     /// autoscale=MIN-MAX target=]
@@ -97,7 +98,10 @@ impl Bench {
                         self.now_ms,
                     ),
                 };
-                return all.iter().map(|(topic, text)| format!("{topic}: {text}")).collect();
+                if args.key("numbers").is_some() {
+                    return show::assessments(&all);
+                }
+                return all.lines.iter().map(|(topic, text)| format!("{topic}: {text}")).collect();
             }
         }
 
