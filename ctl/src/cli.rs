@@ -18,9 +18,9 @@ use crate::cmd::context;
 use crate::cmd::{
     apply, attach, audit, auth, checkpoint, cluster, completion, convert, cordon, cp, debug,
     delete, describe, doctor, drain, edit, exec, explain, get, image, ingress, join, join_token,
-    label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy, rebalance,
-    registry, restart, rollout, run, scale, scheduler, secret, set, taint, task, token, top, ui,
-    user, version, volume, wait, why,
+    kill, label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy,
+    rebalance, registry, restart, rollout, run, scale, scheduler, secret, set, taint, task, token,
+    top, ui, user, version, volume, wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -129,7 +129,7 @@ pub(crate) enum Command {
     Set(set::Args),
     /// Set the number of replicas of a workload
     Scale(scale::Args),
-    /// Perform a rolling restart of a workload
+    /// Restart a task, or all tasks of a workload one by one
     Restart(restart::Args),
     /// Manage the rollout of a workload
     Rollout(rollout::Args),
@@ -147,6 +147,8 @@ pub(crate) enum Command {
     Top(top::Args),
     /// List tasks, or a task's processes or changed files
     Task(task::Args),
+    /// Send a signal to the main process of one or more tasks
+    Kill(kill::Args),
     /// Pause all processes in one or more tasks
     Pause(pause::Args),
     /// Unpause all processes in one or more tasks
@@ -275,6 +277,7 @@ async fn dispatch(
         Command::Attach(args) => attach::run(&args, &client()?, out).await,
         Command::Cp(args) => cp::run(&args, &client()?, namespace, out).await,
         Command::Top(args) => top::run(&args, &client()?, namespace, out).await,
+        Command::Kill(args) => kill::run(&args, &client()?, out).await,
         Command::Task(args) => task::run(&args, &client()?, namespace, out).await,
         Command::Wait(args) => wait::run(&args, &client()?, out).await,
         Command::Pause(args) => pause::run(&args, true, &client()?, out).await,
@@ -360,6 +363,7 @@ mod tests {
         "scale workload redis --replicas 3",
         "scale redis --replicas 3",
         "restart redis web --wait",
+        "kill -s HUP -c proxy web-0 web-1",
         "rollout status web",
         "rollout history web",
         "rollout undo web --to 3 --wait",

@@ -25,6 +25,7 @@ pub(crate) mod image;
 pub(crate) mod ingress;
 pub(crate) mod join;
 pub(crate) mod join_token;
+pub(crate) mod kill;
 pub(crate) mod label;
 pub(crate) mod leave;
 #[cfg_attr(not(target_os = "linux"), path = "cmd/local_unsupported.rs")]

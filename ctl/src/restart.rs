@@ -1,9 +1,12 @@
-//! Starts the rolling restart of a workload, for `restart` and for Compose jobs that have failed.
+//! Restarts workloads and tasks, for `restart`, `delete task` and Compose jobs that have failed.
+
+mod tasks;
 
 use dray_api::Object;
 use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy, request_id};
 use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 use dray_proto::v1::{PullPolicy, RestartWorkloadRequest, Workload};
+pub(crate) use tasks::{RestartOptions, restart_tasks};
 
 /// Starts a rolling restart. The scheduler first pulls the images that have
 /// `imagePullPolicy: always`, which may take longer than a request usually may.

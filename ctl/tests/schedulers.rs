@@ -670,8 +670,8 @@ fn delete_continues_past_errors_and_reports_them() {
     assert_eq!((code, out.as_str()), (1, "workload/a deleted\nworkload/c deleted\n"));
     assert_eq!(err, "error: there is no workload b\n");
 
-    let (code, _, err) = schedulers.run("delete task a-0");
-    let why = "error: cannot delete objects of kind task; supported kinds: workloads, nodes, checkpoints, images, volumes, backupschedules, ippools, secrets, configs, namespaces, users\n";
+    let (code, _, err) = schedulers.run("delete event 1");
+    let why = "error: cannot delete objects of kind event; supported kinds: workloads, nodes, checkpoints, images, volumes, backupschedules, ippools, secrets, configs, namespaces, users\n";
     assert_eq!((code, err.as_str()), (2, why));
 }
 

@@ -182,6 +182,7 @@ async fn serve(config: Config) -> Result<()> {
         target,
         probe_locks,
         samples,
+        sent_signals: Default::default(),
     };
     let conditions = NodeConditions::new(&agent.machine, &agent.node, &catalog, &agent.contact);
     let report_sources = report_sources(&actor, &agent, (&transfers, &conditions), usage);

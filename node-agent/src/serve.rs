@@ -83,6 +83,7 @@ pub(crate) struct AgentService {
     pub(crate) target: MigrationTarget,
     pub(crate) probe_locks: ProbeLocks,
     pub(crate) samples: RecentSamples,
+    pub(crate) sent_signals: containers::SentSignals,
 }
 
 /// Runs the gRPC server for the lifetime of the agent.

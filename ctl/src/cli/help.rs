@@ -14,7 +14,7 @@ const SEE_LONG_HELP: &str = "Use --help for examples and the connection flags.";
 pub(super) const TOPICS: [(&str, &str); 9] = [
     ("Deploy", "apply diff run edit set scale restart rollout delete ingress convert explain"),
     ("Inspect", "get describe logs top task why wait ui"),
-    ("Containers", "exec attach cp port-forward proxy pause unpause"),
+    ("Containers", "exec attach cp port-forward proxy kill pause unpause"),
     ("Live migration", "migrate cancel drain rebalance checkpoint"),
     ("Images and data", "image registry volume secret config"),
     ("Nodes", "node cordon uncordon label taint join-token join leave doctor"),
@@ -36,7 +36,7 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("system", "`clusterctl image prune` or `clusterctl cluster status`"),
     ("down", "`clusterctl delete -f FILE`"),
     ("patch autoscale expose annotate update", "`clusterctl edit` or `clusterctl set image`"),
-    ("stop start kill", "`clusterctl scale WORKLOAD --replicas N`"),
+    ("stop start", "`clusterctl scale WORKLOAD --replicas N`"),
     ("inspect describe", "`clusterctl describe KIND NAME`"),
     ("stats", "`clusterctl top containers`"),
     ("commit", "`clusterctl image commit TASK NAME`"),

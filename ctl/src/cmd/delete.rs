@@ -16,6 +16,7 @@ use crate::error::{UsageError, bail_usage};
 use crate::manifest::{self, ComposeArgs, Manifests};
 use crate::object::{self, Object, ObjectKind, ObjectSelection};
 use crate::output::{Printer, Scope};
+use crate::restart::{RestartOptions, restart_tasks};
 use crate::wait::WaitFlags;
 
 const EXAMPLES: &str = "\
@@ -31,6 +32,8 @@ Examples:
 
   # Delete the workloads with a label
   clusterctl delete -l app=shop
+  # Replace one task, as `clusterctl restart redis-0` does
+  clusterctl delete task redis-0
 
   # Delete the objects in a manifest
   clusterctl delete -f redis.yaml --ignore-not-found
@@ -111,6 +114,13 @@ pub(crate) async fn run(
         if first.names.is_empty() {
             out.note(format_args!("No {} match the selector {selector}.", first.kind.plural()));
         }
+    }
+
+    // A workload replaces a deleted task at once, under the same name.
+    if first.kind == ObjectKind::Task {
+        let Args { wait, dry_run, ignore_not_found, .. } = *args;
+        let options = RestartOptions { wait, dry_run, ignore_not_found };
+        return restart_tasks(&client, &first.names, options, out).await;
     }
 
     if let Some(manifests) = &manifests {

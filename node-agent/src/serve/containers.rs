@@ -1,9 +1,10 @@
-//! The `NodeContainerService`: attach, copy, top, stats, diff and commit. Only schedulers may call
-//! it.
+//! The `NodeContainerService`: attach, copy, signal, top, stats, diff and commit. Only schedulers
+//! may call it.
 
 mod attach;
 mod changes;
 mod copy;
+mod signal;
 mod usage;
 
 use dray_proto::convert::usage_sample;
@@ -14,9 +15,10 @@ use dray_proto::v1::get_usage_history_request::Subject;
 use dray_proto::v1::{
     AttachRequest, AttachResponse, CommitRequest, CopyInRequest, CopyInResponse, CopyOutRequest,
     CopyOutResponse, DiffRequest, DiffResponse, GetUsageHistoryRequest, GetUsageHistoryResponse,
-    StatsRequest, StatsResponse, TopRequest, TopResponse,
+    SignalRequest, SignalResponse, StatsRequest, StatsResponse, TopRequest, TopResponse,
 };
 use futures::stream::{self, BoxStream, StreamExt};
+pub(crate) use signal::SentSignals;
 use tonic::{Request, Response, Status};
 
 use super::{AgentService, RpcResult, require_scheduler};
@@ -47,6 +49,11 @@ impl NodeContainerService for AgentService {
     ) -> RpcResult<CopyInResponse> {
         require_scheduler(&request)?;
         copy::copy_in(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn signal(&self, request: Request<SignalRequest>) -> RpcResult<SignalResponse> {
+        require_scheduler(&request)?;
+        signal::signal(self, request.get_ref()).await.map(Response::new)
     }
 
     async fn top(&self, request: Request<TopRequest>) -> RpcResult<TopResponse> {

@@ -58,10 +58,11 @@ const TABLE: &[(Right, &str)] = &[
     (
         Right::Namespace(Operator),
         "Apply ApplyWorkload DeleteWorkload ScaleWorkload RestartWorkload UndoWorkload \
-         PauseRollout PauseTask CreateMigration CreateMigrationGroup PreflightMigration \
-         CancelMigration CreateCheckpoint DeleteCheckpoint RestoreCheckpoint ExportCheckpoint \
-         DeleteVolume AttachVolume MoveVolume FailoverVolumes ExportVolume PutSecret RevealSecret \
-         DeleteSecret PutConfig RevealConfig DeleteConfig Exec Attach Forward CopyOut CopyIn",
+         PauseRollout PauseTask RestartTask CreateMigration CreateMigrationGroup \
+         PreflightMigration CancelMigration CreateCheckpoint DeleteCheckpoint RestoreCheckpoint \
+         ExportCheckpoint DeleteVolume AttachVolume MoveVolume FailoverVolumes ExportVolume \
+         PutSecret RevealSecret DeleteSecret PutConfig RevealConfig DeleteConfig Exec Attach \
+         Forward Signal CopyOut CopyIn",
     ),
     (
         Right::Cluster(Operator),

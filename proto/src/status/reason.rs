@@ -81,6 +81,8 @@ reasons! {
     TaskPaused = "TASK_PAUSED", FailedPrecondition;
     /// The task is being migrated or checkpointed. Retry when that has finished.
     TaskBusy = "TASK_BUSY", FailedPrecondition;
+    /// The task can't be restarted, because it wouldn't start again as it was.
+    NotRestartable = "NOT_RESTARTABLE", FailedPrecondition;
     /// The task's workload or its node doesn't allow a migration or a checkpoint.
     NotMigratable = "NOT_MIGRATABLE", FailedPrecondition;
     /// The task already runs on the target node.

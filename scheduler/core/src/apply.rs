@@ -33,6 +33,7 @@ mod nodes;
 mod objects;
 mod pause;
 mod report;
+mod restart;
 mod revisions;
 mod secret_checks;
 mod secrets;
@@ -278,6 +279,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::CreateTask { workload, slot } => tasks::create(state, workload, *slot),
         Op::Place { task, node } => tasks::place(state, task, node),
         Op::PauseTask { task, paused } => pause::set(state, task, *paused),
+        Op::RestartTask { task } => restart::apply(state, task),
         Op::StopTask { task } => tasks::stop_planned(state, task),
         Op::RemoveTask { task } => tasks::remove(state, task),
         Op::HoldCluster { node, seen } => hold::start(state, node, *seen),

@@ -131,6 +131,8 @@ pub enum Op {
         /// `true` to pause the task, `false` to unpause it.
         paused: bool,
     },
+    /// Stops a task, so that the planner places it again.
+    RestartTask { task: TaskId },
     /// Stops a workload's tasks, then removes the workload.
     DeleteWorkload {
         name: WorkloadName,

@@ -34,6 +34,7 @@ pub mod place;
 pub mod plan;
 pub mod quota;
 pub mod refusal;
+pub mod signal;
 pub mod state;
 #[cfg(test)]
 mod testing;

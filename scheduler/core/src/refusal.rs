@@ -152,6 +152,8 @@ pub enum Refusal {
     Paused { task: TaskId },
     #[error("task {task} is {phase:?}; only a running task can be paused")]
     NothingToPause { task: TaskId, phase: TaskPhase },
+    #[error("can't restart task {task}: {problem}")]
+    CannotRestart { task: TaskId, problem: RestartBlocker },
     #[error("task {task} is being stopped")]
     Stopping { task: TaskId },
     #[error(
@@ -337,6 +339,29 @@ pub enum Refusal {
         /// The precondition that held when the command was planned.
         what: String,
     },
+}
+
+/// Why a task can't be restarted by itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum RestartBlocker {
+    #[error("its workload no longer needs it, so it is being removed")]
+    Unwanted,
+    #[error("it has finished; to run the job again, use `clusterctl restart {workload:#}`")]
+    Finished { workload: WorkloadName },
+    #[error(
+        "a checkpoint has stopped it; to resume it, run `clusterctl checkpoint restore \
+         {checkpoint:#}`"
+    )]
+    Suspended { checkpoint: CheckpointName },
+    #[error("it is being restored from checkpoint {checkpoint}; wait until it is running")]
+    Restoring { checkpoint: CheckpointName },
+    #[error("{node} is lost; if its machine is off, run `clusterctl node off {node}`")]
+    NodeLost { node: NodeName },
+    #[error(
+        "it would start at revision {revision}, whose rollout is paused; resume or undo the \
+         rollout, or restart the container with `clusterctl kill`"
+    )]
+    RolloutPaused { revision: u64 },
 }
 
 impl Refusal {

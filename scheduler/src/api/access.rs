@@ -164,7 +164,9 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         | Op::UndoWorkload { name, .. }
         | Op::PauseUpdate { name, .. }
         | Op::DeleteWorkload { name, .. } => vec![format!("workload/{name}")],
-        Op::PauseTask { task, .. } | Op::ForceFailover { task } => vec![format!("task/{task}")],
+        Op::PauseTask { task, .. } | Op::RestartTask { task } | Op::ForceFailover { task } => {
+            vec![format!("task/{task}")]
+        }
         Op::CreateMigration { tasks, .. } => {
             tasks.iter().map(|task| format!("task/{task}")).collect()
         }

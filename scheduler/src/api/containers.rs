@@ -10,19 +10,21 @@ use dray_api::manifest::DOCUMENTS_MAX;
 use dray_host::clock::unix_ms;
 use dray_model::image::normalized;
 use dray_model::object::user::Role;
+use dray_model::signal::signal_number;
 use dray_model::{Task, TaskId, TaskPhase, Workload, namespace};
 use dray_proto::rpc::Streaming;
 use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::State;
+use dray_scheduler_core::signal::check_signal;
 use futures::{StreamExt, stream};
 use tonic::{Request, Response, Status};
 use wire::container_service_server::ContainerService;
 use wire::exec_request::Message::Start;
 
-use super::Api;
-use super::error::{invalid, missing};
+use super::error::{invalid, missing, parse_field, refusal_status};
 use super::stream::{ResponseStream, forward_until_error, prepend};
+use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
 /// Timeout for fetching container statistics from one node.
@@ -117,6 +119,38 @@ impl ContainerService for Api {
         broken.finish(agent.containers().copy_in(messages).await, &agent.node).map(Response::new)
     }
 
+    async fn signal(
+        &self,
+        request: Request<wire::SignalRequest>,
+    ) -> RpcResult<wire::SignalResponse> {
+        let mut request = request.into_inner();
+        let object = format!("task/{}", request.task);
+        self.check_object(&object)?;
+
+        let task: TaskId = parse_field(&request.task, "task")?;
+        let Some(number) = signal_number(&request.signal) else {
+            return Err(invalid("signal", "must be a signal's name or number, such as HUP or 9"));
+        };
+        let options =
+            WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
+        options.check()?;
+
+        // The agent remembers the request, so it must be short.
+        request.request_id = self.scoped_request_id(&options);
+        request.signal = number.to_string();
+
+        self.read(|state| check_signal(state, &task)).await?.map_err(refusal_status)?;
+        let agent = self.share_connection_to_task(&request.task).await?;
+        if options.validate_only {
+            self.authorize(&[object], options.detail()).await?;
+        } else {
+            self.audit_access(object, "Signal", describe_signal(number, &request.container))
+                .await?;
+        }
+
+        agent.unwrap_response(agent.containers().signal(request).await).map(Response::new)
+    }
+
     async fn top(&self, request: Request<wire::TopRequest>) -> RpcResult<wire::TopResponse> {
         let task = &request.get_ref().task;
         let may_see_secrets = self.has_role(Role::Operator, namespace::of(task));
@@ -195,6 +229,13 @@ impl Api {
         let timed_out =
             |_| Err(Status::deadline_exceeded("timed out fetching container statistics"));
         agent.unwrap_response(response.unwrap_or_else(timed_out))
+    }
+}
+
+fn describe_signal(number: i32, container: &str) -> String {
+    match container {
+        "" => format!("signal {number}"),
+        name => format!("signal {number} to container {name}"),
     }
 }
 

@@ -80,6 +80,7 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::NothingToPause { .. }
         | R::NothingToCheckpoint { .. }
         | R::Stopping { .. } => Reason::TaskNotRunning,
+        R::CannotRestart { .. } => Reason::NotRestartable,
         R::Paused { .. } => Reason::TaskPaused,
         R::AlreadyMigrating { .. } | R::BeingCheckpointed { .. } => Reason::TaskBusy,
         R::NotMigratable { .. }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dray_api::spec::read_overrides;
 use dray_model::Migration;
-use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::MigrationReason;
+use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::PhaseTime;
 use dray_model::spec::{Labels, MigrationOverrides};
 use dray_proto::time::{from_ms, from_us};

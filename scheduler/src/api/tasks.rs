@@ -40,6 +40,16 @@ impl TaskService for Api {
         })
         .await
     }
+
+    async fn restart_task(
+        &self,
+        request: Request<wire::RestartTaskRequest>,
+    ) -> RpcResult<wire::Task> {
+        let wire::RestartTaskRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
+        let options = WriteOptions { request_id, validate_only };
+        self.update(&name, &etag, options, |task| Op::RestartTask { task }).await
+    }
 }
 
 impl Kind for wire::Task {

@@ -40,13 +40,7 @@ impl Api {
         options: WriteOptions,
         precondition: Option<Precondition>,
     ) -> Result<Written, Status> {
-        // A user can't use up the request IDs of others.
-        let request_id = match self.user() {
-            Some(user) if !options.request_id.is_empty() => {
-                format!("{user}/{}", options.request_id)
-            }
-            _ => self.cluster.new_request_id(),
-        };
+        let request_id = self.scoped_request_id(&options);
         let is_retry = before.has_applied(&request_id) && !options.validate_only;
         if is_retry {
             // This scheduler answers a retry alone, so the log checks no precondition.
@@ -78,6 +72,16 @@ impl Api {
             Ok(reply) => Ok(Ok((self.stale_snapshot(), reply))),
             Err(ProposeError::Refused(refusal)) => Ok(Err(*refusal)),
             Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the caller's request ID, or a new one. A user can't use up the IDs of others.
+    pub(super) fn scoped_request_id(&self, options: &WriteOptions) -> String {
+        match self.user() {
+            Some(user) if !options.request_id.is_empty() => {
+                format!("{user}/{}", options.request_id)
+            }
+            _ => self.cluster.new_request_id(),
         }
     }
 

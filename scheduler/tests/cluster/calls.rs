@@ -14,6 +14,7 @@ use wire::backup_schedule_service_client::BackupScheduleServiceClient;
 use wire::balancer_service_client::BalancerServiceClient;
 use wire::checkpoint_service_client::CheckpointServiceClient;
 use wire::config_service_client::ConfigServiceClient;
+use wire::container_service_client::ContainerServiceClient;
 use wire::migration_service_client::MigrationServiceClient;
 use wire::namespace_service_client::NamespaceServiceClient;
 use wire::node_service_client::NodeServiceClient;
@@ -117,6 +118,28 @@ async fn workload_is_scaled_restarted_and_rolled_back() {
     let scaled =
         client.scale_workload(message!(ScaleWorkloadRequest { name: "web", replicas: 2u32 })).await;
     assert_eq!(scaled.unwrap().into_inner().workload.unwrap().spec.unwrap().replicas, Some(2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarting_task_is_not_ready_and_migrating_task_takes_no_signal() {
+    let (_lab, admin) = with_running_task().await;
+    let mut tasks = TaskServiceClient::new(admin.clone());
+    let wait = |ms| message!(WaitTaskRequest { name: "redis-0", timeout: millis(ms) });
+    let etag = tasks.wait_task(wait(30_000)).await.unwrap().get_ref().metadata().etag.clone();
+
+    let migrate = message!(CreateMigrationRequest { task: "redis-0" });
+    MigrationServiceClient::new(admin.clone()).create_migration(migrate).await.unwrap();
+    let mut containers = ContainerServiceClient::new(admin.clone());
+    for (signal, refusal) in [("HUP", Reason::TaskBusy), ("NOPE", Reason::InvalidField)] {
+        let request = message!(SignalRequest { task: "redis-0", signal: signal });
+        assert_eq!(reason(containers.signal(request).await), refusal);
+    }
+
+    let restart = message!(RestartTaskRequest { name: "redis-0", etag: etag });
+    let stopping = tasks.restart_task(restart.clone()).await.unwrap().into_inner();
+    assert_eq!(stopping.desired(), wire::DesiredState::Stop);
+    assert_eq!(reason(tasks.wait_task(wait(1)).await), Reason::WaitTimeout);
+    assert_eq!(reason(tasks.restart_task(restart).await), Reason::EtagMismatch);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -106,6 +106,7 @@ const END_TO_END: Tests = &[
     ("registries::pull_and_push_fail_over_to_another_node", "PullImage PushImage"),
     ("task_commands::attach_and_unread_input_survive_migration", "Attach Diff"),
     ("task_commands::cp_stays_in_container_and_commit_omits_secrets", "CopyIn CopyOut Commit"),
+    ("task_commands::one_task_is_signaled_and_restarted", "Signal RestartTask"),
     ("task_commands::paused_task_stays_frozen_until_unpaused_or_stopped", "PauseTask Top Stats"),
     (
         "volume_groups::group_is_exported_drained_and_attached_atomically",

@@ -250,6 +250,9 @@ impl User {
                 Op::PauseUpdate { name: workload("web"), paused: fabric.rng.chance(500) }
             }
             19 if fabric.rng.chance(200) => Op::RestartWorkload { name: workload(JOB) },
+            19 if fabric.rng.chance(400) => {
+                Op::RestartTask { task: some_task(fabric.rng.range(0..4)) }
+            }
             18 => Op::UndoWorkload { name: workload("web"), to: None },
             _ => {
                 let target = Some(node).filter(|_| fabric.rng.chance(700));

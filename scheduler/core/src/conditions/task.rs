@@ -1,7 +1,7 @@
 //! The conditions of a task.
 
 use dray_model::task::Migratability;
-use dray_model::{Condition, Task, TaskPhase};
+use dray_model::{Condition, DesiredState, Task, TaskPhase};
 
 use super::READY;
 use crate::place::check_allowed;
@@ -31,10 +31,12 @@ fn migratable(state: &State, task: &Task) -> Condition {
     }
 }
 
-/// Whether a task is ready, and isn't about to be stopped by a checkpoint or replaced by a restored
-/// one.
+/// Whether a task is ready, and isn't about to be stopped or replaced by a restored one.
 pub(super) fn is_ready(state: &State, task: &Task) -> bool {
-    state.is_task_ready(task) && task.restore.is_none() && task.suspended.is_none()
+    state.is_task_ready(task)
+        && task.desired == DesiredState::Run
+        && task.restore.is_none()
+        && task.suspended.is_none()
 }
 
 /// Returns the failed `Ready` condition of a task that a checkpoint has stopped.
@@ -50,7 +52,8 @@ pub(super) fn suspension(task: &Task) -> Option<Condition> {
 /// Returns the failed `Ready` condition of a task that has exited permanently.
 pub(super) fn final_exit(task: &Task) -> Option<Condition> {
     let code = task.observed.last_exit.map_or(0, |exit| exit.code);
-    (task.observed.phase == TaskPhase::Exited && task.restore.is_none()).then(|| {
+    let is_final = task.restore.is_none() && task.desired == DesiredState::Run;
+    (task.observed.phase == TaskPhase::Exited && is_final).then(|| {
         Condition::failed(
             READY,
             "Exited",
@@ -89,7 +92,14 @@ fn ready(state: &State, task: &Task) -> Condition {
         );
     }
 
-    let reason = if task.restore.is_some() { "Restoring" } else { status(task) };
+    let reason = if task.restore.is_some() {
+        "Restoring"
+    } else if task.desired == DesiredState::Stop && task.observed.phase != TaskPhase::Stopped {
+        "Stopping"
+    } else {
+        status(task)
+    };
+
     let failure = suspension(task).or_else(|| final_exit(task));
     failure.unwrap_or_else(|| Condition::unmet(READY, reason, &task.observed.message))
 }

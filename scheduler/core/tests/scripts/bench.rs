@@ -27,6 +27,7 @@ use dray_scheduler_core::command::{
 };
 use dray_scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
 use dray_scheduler_core::plan::PlannerConfig;
+use dray_scheduler_core::signal::check_signal;
 use dray_scheduler_core::{Change, Command, Op, Refusal, Reply, State, apply, assignment, plan};
 
 use crate::{secrets, show};
@@ -146,6 +147,10 @@ impl Bench {
                 self.state.workloads().values().map(|workload| show::service(workload)).collect()
             }
             "transaction" => self.transaction(command.trim_start_matches("transaction ")),
+            "signal" => {
+                let checked = check_signal(&self.state, &args.at(1).parse().unwrap());
+                show::result(&checked.map(|()| Reply::Done))
+            }
             "conditions" => show::conditions(&self.state, args.at(1), self.now_ms),
             "objects" => self
                 .state
@@ -269,6 +274,7 @@ impl Bench {
             }
             "pause-task" => Op::PauseTask { task: args.at(1).parse().unwrap(), paused: true },
             "unpause-task" => Op::PauseTask { task: args.at(1).parse().unwrap(), paused: false },
+            "restart-task" => Op::RestartTask { task: args.at(1).parse().unwrap() },
             "stop" => Op::StopTask { task: args.at(1).parse().unwrap() },
             "preempt" => Op::Preempt(dray_scheduler_core::command::Preemption {
                 pending: args.at(1).parse().unwrap(),

@@ -77,6 +77,7 @@ scripts!(
     refusals,
     rollout,
     restarting,
+    task_restart,
     scaling,
     migrating,
     queue,
@@ -187,7 +188,7 @@ fn checkpoint_chain_length_is_limited() {
 
 #[test]
 fn etags_change_with_requests_but_not_with_status() {
-    let mut bench = with_checkpoint_policy("apply redis volume=data loss=wait");
+    let mut bench = with_checkpoint_policy("apply redis volume=/data loss=wait");
     for command in ["node node-2", "checkpoint redis-0 mine"] {
         bench.run(command);
     }

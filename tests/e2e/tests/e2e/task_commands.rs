@@ -1,10 +1,11 @@
-//! Commands that act on a single task: attach, cp, task, image commit, top, pause, wait and edit.
+//! Commands that act on a single task: attach, cp, task, image commit, top, pause, kill,
+//! restart, wait and edit.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -239,6 +240,65 @@ fn check_cp(cluster: &Cluster) -> Result<()> {
 fn first_item(cluster: &Cluster, line: &str) -> Result<Value> {
     let all: Value = serde_json::from_str(&ctl(cluster, &format!("{line} -o json"))?)?;
     all["items"].get(0).cloned().with_context(|| format!("`{line}` returned no items"))
+}
+
+#[test]
+fn one_task_is_signaled_and_restarted() -> Result<()> {
+    with_cluster("kill", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        let script =
+            format!("trap 'echo hup >> /data/log' HUP; echo start >> /data/log; {COUNTER_SCRIPT}");
+        cluster
+            .apply(&with_fields("web", &script, &[VOLUME]).replace("replicas: 1", "replicas: 2"))?;
+        let other = cluster.wait_running("web-0")?;
+        let first = cluster.wait_running("web-1")?;
+        let expect_log = |expected: &str| {
+            wait::until_ok(expected, WAIT_TIMEOUT, || {
+                let log = sh(cluster, "web-1", "echo $(cat /data/log)")?;
+                ensure!(log.trim() == expected, "the log is {log:?}");
+                Ok(())
+            })
+        };
+        expect_log("start")?;
+
+        ctl(cluster, "kill -s HUP web-1")?;
+        expect_log("start hup")?;
+        check_rejected(cluster, "kill -c nope web-1", "nope")?;
+
+        // The second request is a retry, and must not kill the restarted container.
+        for _ in 0..2 {
+            signal_through_rest(cluster, "web-1:signal?signal=KILL&requestId=once")?;
+            expect_log("start hup start")?;
+        }
+        let killed = cluster.wait_running("web-1")?;
+        ensure!((killed.epoch, killed.restarts) == (first.epoch, 1), "{killed:?}");
+
+        ctl(cluster, "pause web-1")?;
+        check_rejected(cluster, "kill web-1", "is paused")?;
+        ctl(cluster, "restart web-1")?;
+        ctl(cluster, "delete task web-1")?;
+        let last = cluster.task("web-1")?;
+        ensure!(last.ready && (last.epoch, last.ip) == (first.epoch + 2, first.ip), "{last:?}");
+        expect_log("start hup start start start")?;
+
+        let now = cluster.task("web-0")?;
+        ensure!(
+            (now.epoch, now.restarts) == (other.epoch, 0),
+            "the other replica changed: {now:?}"
+        );
+        ctl(cluster, "delete workload web --volumes").map(drop)
+    })
+}
+
+fn signal_through_rest(cluster: &Cluster, call: &str) -> Result<()> {
+    let output = Command::new("curl")
+        .args(["--silent", "--fail-with-body", "-X", "POST", "--unix-socket"])
+        .arg(cluster.dir().join("scheduler-1/api.sock"))
+        .arg(format!("http://localhost/v1/tasks/{call}"))
+        .output()?;
+
+    ensure!(output.status.success(), "{output:?}");
+    Ok(())
 }
 
 #[test]

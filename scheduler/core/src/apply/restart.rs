@@ -1,0 +1,64 @@
+//! Restarts one task at a user's request.
+//!
+//! The task is stopped as for a rolling update, and the planner places it again once its node has
+//! confirmed the stop. So it never runs twice, keeps its volumes, and loses a pause. Like a user's
+//! migration, a restart ignores the disruption budget.
+
+use dray_model::ids::TaskId;
+use dray_model::{DesiredState, Task};
+
+use super::tasks;
+use crate::outcome::{OpResult, Reply};
+use crate::place::waiting::reason;
+use crate::refusal::{Refusal, RestartBlocker};
+use crate::state::State;
+
+pub(super) fn apply(state: &mut State, id: &TaskId) -> OpResult {
+    let task = state.require_task(id)?;
+    if let Some(problem) = find_blocker(state, task) {
+        return Err(Refusal::CannotRestart { task: id.clone(), problem });
+    }
+
+    // A wanted task that is being stopped will start again anyway.
+    if task.desired == DesiredState::Stop {
+        return Ok(Reply::Done);
+    }
+    if task.node.is_none() {
+        return Err(Refusal::NotPlaced { task: id.clone(), why: reason(state, task) });
+    }
+
+    state.info(id, "Restarting", "requested by a user");
+    tasks::stop(state, id)
+}
+
+/// Returns why a stopped task wouldn't start again, or would start as something else.
+fn find_blocker(state: &State, task: &Task) -> Option<RestartBlocker> {
+    let Some(workload) = state.workload(&task.id.workload) else {
+        return Some(RestartBlocker::Unwanted);
+    };
+
+    if workload.is_finished() || (workload.spec.kind.is_job() && state.is_done(task)) {
+        return Some(RestartBlocker::Finished { workload: workload.name.clone() });
+    }
+    if !workload.wants(task.id.slot) {
+        return Some(RestartBlocker::Unwanted);
+    }
+
+    if let Some(checkpoint) = &task.suspended {
+        return Some(RestartBlocker::Suspended { checkpoint: checkpoint.clone() });
+    }
+    if let Some(checkpoint) = &task.restore {
+        return Some(RestartBlocker::Restoring { checkpoint: checkpoint.clone() });
+    }
+    if let Some(node) = task.node.as_ref().filter(|node| !state.is_ready(node)) {
+        return Some(RestartBlocker::NodeLost { node: node.clone() });
+    }
+
+    // A task always starts at the current revision, which may be the reason for the pause.
+    let is_paused = workload.rollout.is_some_and(|rollout| rollout.paused);
+    if is_paused && task.revision != workload.revision {
+        return Some(RestartBlocker::RolloutPaused { revision: workload.revision });
+    }
+
+    None
+}
