@@ -166,6 +166,8 @@ fn status(node: &wire::Node) -> String {
 
     if node.deleting {
         status.push_str(",Deleting");
+    } else if node.condition("Drained").is_some_and(|drained| drained.status) {
+        status.push_str(",Drained");
     } else if node.draining {
         status.push_str(",Draining");
     } else if node.cordoned {
@@ -185,4 +187,29 @@ fn status(node: &wire::Node) -> String {
 /// Formats a CPU quantity in manifest syntax, such as `250m` or `2`.
 pub(crate) fn cpu(millis: u64) -> String {
     dray_model::CpuMillis(millis).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_node_is_drained() {
+        for (is_empty, expected) in [(false, "Ready,Draining"), (true, "Ready,Drained")] {
+            let drained = wire::Condition {
+                r#type: "Drained".into(),
+                status: is_empty,
+                ..Default::default()
+            };
+            let node = wire::Node {
+                liveness: wire::Liveness::Ready.into(),
+                cordoned: true,
+                draining: true,
+                conditions: vec![drained],
+                ..Default::default()
+            };
+
+            assert_eq!(status(&node), expected);
+        }
+    }
 }
