@@ -44,5 +44,6 @@ fn services() -> Result<Routes, Error> {
 fn descriptors() -> Builder<'static> {
     Builder::configure()
         .register_encoded_file_descriptor_set(dray_proto::COMMENTED_DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
 }

@@ -128,6 +128,8 @@ fn grpc_clients_read_objects_and_errors(shell: &Shell) -> Result<()> {
         &format!("{grpcurl} -authority scheduler-1 $DRAY_SERVER dray.v1.NodeService/ListNodes"),
         &["node-2"],
     )?;
+    shell
+        .expect(&format!("{grpcurl} $DRAY_SERVER grpc.health.v1.Health/Check"), &["\"SERVING\""])?;
 
     let missing =
         format!("! {grpcurl} -d '{{\"name\": \"nope\"}}' $DRAY_SERVER dray.v1.NodeService/GetNode");
