@@ -83,7 +83,7 @@ use crate::witness::WitnessSets;
 /// The persistent part of the cluster state, which is stored in a Raft snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StateTables {
-    pub(crate) level: ClusterVersion,
+    pub(crate) cluster_version: ClusterVersion,
     pub(crate) applied: u64,
     pub(crate) clock_ms: u64,
     pub(crate) identity: ClusterIdentity,
@@ -95,7 +95,7 @@ pub struct StateTables {
     /// the revision history. Container images are pinned by digest.
     pub(crate) templates: OrdMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
     pub(crate) tasks: OrdMap<TaskId, Arc<Task>>,
-    pub(crate) grants: EpochGrants,
+    pub(crate) fencing_epochs: EpochGrants,
     pub(crate) nodes: OrdMap<NodeName, Node>,
     /// Each node's session ID: the Raft log index of its agent's latest registration.
     pub(crate) sessions: OrdMap<NodeName, u64>,
@@ -145,7 +145,7 @@ impl State {
     /// Creates the state of an empty cluster. All Raft voters start from the same state.
     pub fn new(cidr: ClusterCidr) -> State {
         State::from_tables(StateTables {
-            level: ClusterVersion::FIRST,
+            cluster_version: ClusterVersion::FIRST,
             applied: 0,
             clock_ms: 0,
             identity: ClusterIdentity::default(),
@@ -155,7 +155,7 @@ impl State {
             workloads: OrdMap::new(),
             templates: OrdMap::new(),
             tasks: OrdMap::new(),
-            grants: EpochGrants::default(),
+            fencing_epochs: EpochGrants::default(),
             nodes: OrdMap::new(),
             sessions: OrdMap::new(),
             migrations: Migrations::default(),
@@ -214,7 +214,7 @@ impl State {
     /// Returns the cluster version: the version of the rules by which all schedulers apply Raft
     /// commands.
     pub fn cluster_version(&self) -> ClusterVersion {
-        self.tables.level
+        self.tables.cluster_version
     }
 
     /// Returns the load balancer's settings.
@@ -433,7 +433,7 @@ impl State {
     /// Returns each task's fencing epoch (a token that changes whenever a node gets the right to
     /// run the task) and node loss policy.
     pub fn epoch_grants(&self) -> &EpochGrants {
-        &self.tables.grants
+        &self.tables.fencing_epochs
     }
 
     pub fn nodes(&self) -> &OrdMap<NodeName, Node> {

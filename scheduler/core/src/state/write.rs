@@ -67,8 +67,8 @@ impl State {
         std::mem::take(&mut self.affected)
     }
 
-    pub(crate) fn set_cluster_version(&mut self, level: ClusterVersion) {
-        self.tables.level = level;
+    pub(crate) fn set_cluster_version(&mut self, version: ClusterVersion) {
+        self.tables.cluster_version = version;
         self.affected = AffectedNodes::all();
     }
 
@@ -104,7 +104,7 @@ impl State {
     /// Ensures that all future fencing epochs, migration IDs and volume generations are above
     /// `floor`.
     pub(crate) fn skip_ids_below(&mut self, floor: u64) {
-        self.tables.grants.skip_below(floor);
+        self.tables.fencing_epochs.skip_below(floor);
         self.tables.migrations.count = self.tables.migrations.count.max(floor);
         super::edit_all(&mut self.tables.volumes.records, |volume| {
             volume.generation = volume.generation.max(floor)
@@ -145,7 +145,7 @@ impl State {
     }
 
     pub(crate) fn epoch_grants_mut(&mut self) -> &mut EpochGrants {
-        &mut self.tables.grants
+        &mut self.tables.fencing_epochs
     }
 
     pub(crate) fn requests_mut(&mut self) -> &mut ReplyCache {
@@ -200,7 +200,7 @@ impl State {
         let reachable =
             self.tasks_of(name).filter(|task| self.node_of(task).is_some_and(Node::is_ready));
         for task in reachable.cloned().collect::<Vec<_>>() {
-            if self.tables.grants.lengthen(&task.id, lease_ms) {
+            if self.tables.fencing_epochs.lengthen(&task.id, lease_ms) {
                 self.affect_task(&task);
             }
         }
@@ -379,7 +379,7 @@ impl State {
         self.usage.devices.update(id, task.devices, DeviceRange::default());
         self.tables.addresses.release(task.ip);
         self.release_floating_ip(&task);
-        self.tables.grants.retire(id);
+        self.tables.fencing_epochs.retire(id);
         self.prune_templates(&id.workload);
         self.affect_superseded_image_holders();
 

@@ -153,7 +153,7 @@ impl<'a> Adoption<'a> {
             }
 
             if !is_claimed {
-                self.new.grants.retire(&task.id);
+                self.new.fencing_epochs.retire(&task.id);
                 self.note(&Change::Task(task.id.clone()), "no longer on any node");
             }
         }
@@ -218,7 +218,12 @@ impl<'a> Adoption<'a> {
             migration_history: old.map(|old| old.migration_history).unwrap_or_default(),
             nominated_node: None,
         };
-        self.new.grants.assign(id, assigned.epoch, assigned.on_node_loss, assigned.lease_ms);
+        self.new.fencing_epochs.assign(
+            id,
+            assigned.epoch,
+            assigned.on_node_loss,
+            assigned.lease_ms,
+        );
 
         self.new.tasks.insert(id.clone(), task.into());
     }
