@@ -12,18 +12,13 @@ use dray_linux::error::OsContext as _;
 /// The data directory format that this agent reads and writes. Increment it when an agent would
 /// misread its predecessor's data.
 const FORMAT: &str = "5";
-/// The format assumed for a data directory that predates the `format` file.
-const UNRECORDED: &str = "1";
 
 /// Checks the format of the data directory, or records it if no agent has used the directory yet.
 pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
     let file = data_dir.join("format");
     let found = match fs::read_to_string(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            if !data_dir.join("ledger").exists() {
-                return Ok(record(data_dir, &file).path_context("write", &file)?);
-            }
-            UNRECORDED.into()
+            return Ok(record(data_dir, &file).path_context("write", &file)?);
         }
         read => read.path_context("read", &file)?,
     };
@@ -54,25 +49,22 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("data");
         ensure_supported(&dir).unwrap();
-        fs::create_dir(dir.join("ledger")).unwrap();
+        fs::create_dir(dir.join("volumes")).unwrap();
         ensure_supported(&dir).unwrap();
     }
 
     #[test]
     fn rejects_other_format_without_changes() {
-        for (recorded, named) in [(None, "format 1,"), (Some("9\n"), "format 9,")] {
-            let dir = tempfile::tempdir().unwrap();
-            let file = dir.path().join("format");
-            fs::create_dir(dir.path().join("ledger")).unwrap();
-            recorded.inspect(|text| fs::write(&file, text).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("format");
+        fs::write(&file, "9\n").unwrap();
 
-            let refused = ensure_supported(dir.path()).unwrap_err().to_string();
-            assert!(
-                refused.contains(named) && refused.contains(&format!("only format {FORMAT}")),
-                "{refused}"
-            );
+        let refused = ensure_supported(dir.path()).unwrap_err().to_string();
+        assert!(
+            refused.contains("format 9,") && refused.contains(&format!("only format {FORMAT}")),
+            "{refused}"
+        );
 
-            assert_eq!(fs::read_to_string(&file).ok().as_deref(), recorded);
-        }
+        assert_eq!(fs::read_to_string(&file).unwrap(), "9\n");
     }
 }

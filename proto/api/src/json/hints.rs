@@ -1,5 +1,4 @@
-//! What to write instead of a field or value that a user knows from Kubernetes, Compose or an
-//! earlier Dray.
+//! What to write instead of a field or value that a user knows from Kubernetes or Compose.
 
 /// Hints for unsupported manifest fields. Each row has a manifest section, field names (separated
 /// by spaces), and what to write instead.
@@ -22,8 +21,8 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("spec", "strategy updateStrategy rollingUpdate update_config", "use `update: { parallelism: 1, order: stopFirst }`; without volumes, `order: startFirst` surges"),
     ("spec", "minReadySeconds", "use `update: { minReady: 10s }`"),
     ("spec", "progressDeadlineSeconds", "use `update: { progressDeadline: 10m }`"),
-    ("spec", "mayBeMissing maxUnavailable minAvailable", "use `disruptionBudget: { maxUnavailable: 1 }`"),
-    ("spec", "hosts extra_hosts", "use `hostAliases: { NAME: ADDRESS }`"),
+    ("spec", "maxUnavailable minAvailable", "use `disruptionBudget: { maxUnavailable: 1 }`"),
+    ("spec", "extra_hosts", "use `hostAliases: { NAME: ADDRESS }`"),
     ("spec", "affinity", "use `sessionAffinity: clientIP` for connections, or `template.affinity` \
                           for placement"),
     ("spec", "containers initContainers nodeSelector tolerations cpuBaseline", "move it into `spec.template`"),
@@ -51,8 +50,7 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("spec", "restart restartPolicy", RESTART),
     ("spec", "jobTemplate", "use `job` and `template`, directly under `spec`"),
     ("disruptionBudget", "minAvailable", "use `maxUnavailable`"),
-    ("update", "atOnce", "use `parallelism`"),
-    ("update", "deadline progressDeadlineSeconds", "use `progressDeadline`, with a unit such as `10m`"),
+    ("update", "progressDeadlineSeconds", "use `progressDeadline`, with a unit such as `10m`"),
     ("update", "maxSurge", "use `order: startFirst` and `parallelism`"),
     ("update", "maxUnavailable", "use `order: stopFirst` and `parallelism`"),
     ("update", "type strategy rollingUpdate", "use `order: stopFirst` and `parallelism`; without volumes, `order: startFirst` surges. Every update is a rolling update"),
@@ -60,19 +58,16 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("update", "delay", "use `minReady: 10s`: the next task is replaced once the last one has \
                          been ready for that long"),
     ("update", "failure_action failureAction", "use `onFailure: rollback` or `pause`"),
-    ("checkpoint", "every", "use `interval`"),
-    ("job", "deadline activeDeadlineSeconds", "use `activeDeadline`, with a unit such as `1h`"),
-    ("job", "keepFor ttlSecondsAfterFinished", "use `ttlAfterFinished`, with a unit such as `1h`"),
+    ("job", "activeDeadlineSeconds", "use `activeDeadline`, with a unit such as `1h`"),
+    ("job", "ttlSecondsAfterFinished", "use `ttlAfterFinished`, with a unit such as `1h`"),
     ("job", "backoffLimit", "use `template: { restart: { retries: N } }`"),
-    ("cron", "ifRunning", "use `concurrencyPolicy: forbid` or `replace`"),
-    ("cron", "startWithin startingDeadlineSeconds", "use `startingDeadline`, with a unit such as `1h`"),
+    ("cron", "startingDeadlineSeconds", "use `startingDeadline`, with a unit such as `1h`"),
 
     ("template", "spec", "move its fields directly under `template`"),
     ("template", "metadata", "remove it: tasks get the workload's `metadata.labels`"),
     ("template", "volumes storage", VOLUMES),
     ("template", CONTAINER_FIELDS, "move it into a container: `containers: [{ image: nginx }]`"),
-    ("template", "stopGrace terminationGracePeriodSeconds", "use `terminationGracePeriod`, with a unit such as `30s`"),
-    ("template", "shareProcesses", "use `shareProcessNamespace`"),
+    ("template", "terminationGracePeriodSeconds", "use `terminationGracePeriod`, with a unit such as `30s`"),
     ("template", "restartPolicy", RESTART),
     ("template", "topologySpreadConstraints", "use `topologySpread: [{ key: zone }]`"),
     ("template", "nodeName", "label the node, and use `nodeSelector`"),
@@ -85,15 +80,11 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("affinity", "podAffinity", "use `with: [WORKLOAD]`"),
     ("affinity", "podAntiAffinity", "use `awayFrom: [WORKLOAD]`"),
 
-    ("container", "health", "use `healthcheck`, or `readinessProbe` if a failure must not restart \
-                             the container"),
-    ("container", "live", "use `livenessProbe`"),
     ("container", "startupProbe", "use `startPeriod: 1m` in `healthcheck` or `livenessProbe`"),
-    ("container", "awaited", "use `dependsOn: [NAME]` in the container that waits"),
-    ("container", "pullPolicy pull_policy", "use `imagePullPolicy`"),
+    ("container", "pull_policy", "use `imagePullPolicy`"),
     ("container", "limits", "use `resources.limits` for CPU and memory, or `ulimits.nofile`, \
                              `shmSize` and `ioLimits`"),
-    ("container", "security cap_add cap_drop read_only", "use `securityContext: { readOnlyRootFilesystem: true, capabilities: { add: [], drop: [] } }`"),
+    ("container", "cap_add cap_drop read_only", "use `securityContext: { readOnlyRootFilesystem: true, capabilities: { add: [], drop: [] } }`"),
     ("container", "volumeMounts mounts storage", "use `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `files` for secrets and configs"),
     ("container", "environment", "use `env: [{ name: A, value: b }, { name: C, secret: NAME/KEY \
                                   }]`"),
@@ -120,9 +111,6 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("container", "postStart preStop post_start pre_stop", "use `lifecycle: { preStop: { exec: { command: [PROGRAM] } } }`, or `postStart`"),
     ("postStart", "httpGet", "use `http: { port: 8080, path: /started }`"),
     ("preStop", "httpGet", "use `http: { port: 8080, path: /quit }`"),
-    ("securityContext", "readOnlyRoot", "use `readOnlyRootFilesystem`"),
-    ("securityContext", "addCapabilities", "use `capabilities: { add: [NAME] }`"),
-    ("securityContext", "dropCapabilities", "use `capabilities: { drop: [NAME] }`"),
     ("securityContext", "runAsUser runAsGroup runAsNonRoot", "use the container's `user: \"UID:GID\"`"),
     ("securityContext", "allowPrivilegeEscalation", "use `noNewPrivileges: true`"),
     ("securityContext", "fsGroup", "not supported; set a volume's owner with `fromImage: true` or \
@@ -136,8 +124,6 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("ports", "hostPort nodePort published", "use `publish`"),
     ("volumes", "type", "remove it; for other kinds of mounts, use the container's `tmpfs` or \
                          `hostPaths`"),
-    ("volumes", "copies", "use `replicas`"),
-    ("volumes", "copyEvery", "use `replicationInterval`"),
     ("volumes", "persistentVolumeClaim storage", "use `size: 1Gi`; every task gets a persistent volume of its own"),
     ("volumes", "storageClassName accessModes", "remove it: every task gets a volume of its own on its node's disk, and `replicas: 2` replicates it"),
     ("volumes", "source target path", "use `name` and `mountPath`; every task gets a volume of \
@@ -153,10 +139,10 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("probe", "tcpSocket", "use `tcp`"),
     ("probe", "test command", "use `exec: { command: [sh, -c, 'pg_isready || exit 1'] }`, without \
                                `CMD` or `CMD-SHELL`"),
-    ("probe", "every period periodSeconds intervalSeconds", "use `interval`, with a unit such as `10s`"),
+    ("probe", "period periodSeconds intervalSeconds", "use `interval`, with a unit such as `10s`"),
     ("probe", "timeoutSeconds", "use `timeout`, with a unit such as `2s`"),
-    ("probe", "failures retries", "use `failureThreshold`"),
-    ("probe", "starting start_period", "use `startPeriod`, with a unit such as `1m`"),
+    ("probe", "retries", "use `failureThreshold`"),
+    ("probe", "start_period", "use `startPeriod`, with a unit such as `1m`"),
     ("probe", "initialDelaySeconds", "use `startPeriod: 1m`: probing starts at once, but failures \
                                       don't count for that long"),
     ("probe", "successThreshold", "remove it: one success is enough"),
@@ -196,8 +182,7 @@ const VALUES: &[(&str, &str, &str)] = &[
     ("kind", "PodDisruptionBudget", "use the workload's `spec.disruptionBudget`"),
     ("kind", "ResourceQuota", "use `spec.quota` in a `kind: Namespace`"),
     ("kind", "NetworkPolicy", "use the workload's `spec.allowFrom` and `spec.egress`"),
-    ("imagePullPolicy", "ifMissing missing", "use `ifNotPresent`"),
-    ("concurrencyPolicy", "skip", "use `forbid`"),
+    ("imagePullPolicy", "missing", "use `ifNotPresent`"),
     ("concurrencyPolicy", "allow", "runs can't overlap; use `forbid` or `replace`"),
     ("mode", "unless-stopped", "use `always`"),
 ];

@@ -324,13 +324,13 @@ fn guessed_container_fields_get_a_working_example() {
 
 #[test]
 fn container_fields_on_the_workload_are_reported_together() {
-    let misplaced = "  healthCheck: {}\n  environment: {}\n  deploy: {}\n  template:\n    restart: {}\n    health: {}";
+    let misplaced = "  healthCheck: {}\n  environment: {}\n  deploy: {}\n  template:\n    restart: {}\n    startupProbe: {}";
     let problems = load_text(&GOOD.replace("  template:", misplaced)).unwrap_err();
     for advice in [
         "spec.healthCheck: unknown field; move it into a container",
         "spec.environment: unknown field; use `env:",
         "spec.deploy: unknown field; use `spec.replicas`",
-        "spec.template.health: unknown field; use `healthcheck`",
+        "spec.template.startupProbe: unknown field; use `startPeriod",
         "go in `spec.template.containers`",
     ] {
         assert!(problems.contains(advice), "no {advice} in\n{problems}");
