@@ -29,6 +29,7 @@ use dray_scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::signal::check_signal;
 use dray_scheduler_core::{Change, Command, Op, Refusal, Reply, State, apply, assignment, plan};
+use serde_json::Value;
 
 use crate::{secrets, show};
 
@@ -105,6 +106,7 @@ impl Bench {
     /// transaction COMMAND; COMMAND; ..   applies all of the commands or none
     /// namespace NAME [cpu= memory= disk=], unnamespace NAME, objects
     /// conditions KIND/NAME               prints an object's conditions
+    /// restart-task TASK, signal TASK     restarts a task; checks whether it takes a signal
     /// undo NAME [REVISION], pause|resume NAME
     /// cordon|uncordon|drain|lose NAME    [session=] [drain NAME within=SECONDS shutdown=yes]
     /// off NODE, expire NODE MILLISECONDS  declares a node off; its leases of up to that length expire [apply NAME lease=]
@@ -761,13 +763,30 @@ fn namespace(args: &ScriptArgs<'_>) -> Op {
 }
 
 fn manifest(args: &ScriptArgs<'_>) -> Op {
-    let spec = serde_json::from_str(&args.rest(2)).unwrap();
+    let written: Value = serde_json::from_str(&args.rest(2)).unwrap();
+    let spec = serde_json::from_value(written.clone()).unwrap();
+    assert_keys_kept(&written, &serde_json::to_value(&spec).unwrap());
+
     Op::ApplyWorkload { name: args.at(1).parse().unwrap(), labels: Labels::new(), spec }
+}
+
+/// The model ignores unknown keys, so a script would otherwise survive the renaming of a field.
+fn assert_keys_kept(written: &Value, stored: &Value) {
+    if let Some(fields) = written.as_object() {
+        for (key, value) in fields {
+            let kept = stored.get(key).unwrap_or_else(|| panic!("the spec ignores the key {key}"));
+            assert_keys_kept(value, kept);
+        }
+    }
+
+    for (index, item) in written.as_array().into_iter().flatten().enumerate() {
+        assert_keys_kept(item, &stored[index]);
+    }
 }
 
 /// Builds the volume specs. The first volume is named `data`; the others are named after their
 /// mount paths.
-fn volumes(args: &ScriptArgs<'_>) -> Vec<serde_json::Value> {
+fn volumes(args: &ScriptArgs<'_>) -> Vec<Value> {
     let copies: u32 = args.key("copies").unwrap_or("1").parse().unwrap();
     let max_lag = args.key("max-lag").map(|seconds| format!("{seconds}s"));
     let volume = |(at, path): (usize, &str)| {
@@ -872,7 +891,7 @@ fn milestone(args: &ScriptArgs<'_>) -> MigrationReport {
 }
 
 fn overrides(args: &ScriptArgs<'_>) -> MigrationOverrides {
-    let word = |key: &str| args.key(key).map(serde_json::Value::from);
+    let word = |key: &str| args.key(key).map(Value::from);
     MigrationOverrides {
         mode: word("mode").map(|mode| serde_json::from_value(mode).unwrap()),
         timeout: args.key("timeout").map(|seconds| Duration::from_secs(seconds.parse().unwrap())),
