@@ -40,7 +40,7 @@ fn add_candidates(arg: Arg) -> Arg {
         "TASK|NODE" => {
             Box::new(|| [ObjectKind::Task, ObjectKind::Node].into_iter().flat_map(names).collect())
         }
-        "TASK|WORKLOAD" => Box::new(|| {
+        "TASK|WORKLOAD" | "WORKLOAD|TASK" => Box::new(|| {
             [ObjectKind::Task, ObjectKind::Workload].into_iter().flat_map(names).collect()
         }),
         name if name.contains("KIND") => Box::new(kinds_or_names),
