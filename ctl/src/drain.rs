@@ -280,7 +280,8 @@ struct DrainEnd {
     is_node_lost: bool,
 }
 
-/// Waits for the `Drained` condition. If that fails, asks the cluster what is left on the node.
+/// Waits for the `Drained` condition. If that fails or takes long, asks the cluster what is left on
+/// the node.
 ///
 /// # Errors
 /// Fails if the node has been uncordoned.
@@ -296,12 +297,13 @@ async fn wait_for_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
     let wait = async |channel| NodeServiceClient::new(channel).wait_node(request.clone()).await;
 
     loop {
-        match client.call_with(RetryPolicy::UntilTimeout, Some(ATTEMPT_TIMEOUT), wait).await {
+        let waited = client.call_with(RetryPolicy::UntilTimeout, Some(ATTEMPT_TIMEOUT), wait).await;
+        let has_failed = match waited {
             Ok(_) => return Ok(DrainEnd::default()),
-            Err(error) if error.has_reason(Reason::WaitTimeout) => continue,
-            Err(error) if error.has_reason(Reason::ConditionFailed) => {}
+            Err(error) if error.has_reason(Reason::WaitTimeout) => false,
+            Err(error) if error.has_reason(Reason::ConditionFailed) => true,
             Err(error) => return Err(error.into()),
-        }
+        };
 
         let found: Node = client.get(node).await?;
         if !found.draining {
@@ -310,9 +312,11 @@ async fn wait_for_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
         }
 
         // The condition names only the first few blocked tasks, and a blocker may be gone by now.
+        // It also stays pending for a task that only the other nodes' measured usage blocks.
         let plan = drain(client, node, None, true).await?;
         let is_node_lost = found.liveness() == Liveness::Lost;
-        if is_node_lost || plan.migrating.is_empty() {
+        let is_stuck = plan.migrating.is_empty() && (has_failed || !plan.blocked.is_empty());
+        if is_node_lost || is_stuck {
             return Ok(DrainEnd { blocked: plan.blocked, is_node_lost });
         }
     }

@@ -522,6 +522,15 @@ fn drain_completes_when_no_task_is_running() {
 }
 
 #[test]
+fn drain_fails_for_a_blocker_that_the_condition_does_not_know() {
+    let mut script = draining(vec![("large-0", wire::TaskPhase::Running)], false);
+    script.node.conditions[0].failed = false;
+
+    let (code, _, err) = Schedulers::new().with(script).run("drain node-1 --timeout 60s");
+    assert!(code == 1 && err.contains("large-0 is still on node-1: it never moves"), "{err}");
+}
+
+#[test]
 fn drain_fails_if_it_misses_its_deadline() {
     for (deadline, expected) in [("1h", 0), ("1ns", 1)] {
         let schedulers = Schedulers::new().with(draining(Vec::new(), true));
