@@ -58,7 +58,8 @@ Missing images are pulled first. If any manifest is invalid or a pull fails, not
 Run `clusterctl explain` to see all manifest fields.
 
 --prune deletes only workloads, and keeps their volumes. It looks in the namespaces of the files'
-workloads, once those are ready. Check first with --dry-run.";
+workloads, once those are ready. A copy from `checkpoint restore --as` has its original's labels,
+and is pruned too. Check first with --dry-run.";
 
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = EXAMPLES)]

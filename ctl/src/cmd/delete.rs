@@ -32,6 +32,7 @@ Examples:
 
   # Delete the workloads with a label
   clusterctl delete -l app=shop
+
   # Replace one task, as `clusterctl restart redis-0` does
   clusterctl delete task redis-0
 
