@@ -107,7 +107,8 @@ impl Certificates {
 pub(crate) enum EndpointsError {
     /// `--server` was given without certificates.
     #[error(
-        "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key\n\
+        "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), \
+         or --ca, --cert and --key\n\
         with a token in DRAY_TOKEN, --ca is enough"
     )]
     NoCertificates,
@@ -120,7 +121,8 @@ pub(crate) enum EndpointsError {
     /// No scheduler was specified, and none was found on this machine.
     #[error(
         "no cluster found: no local cluster in {local} and no scheduler at {SCHEDULER_SOCKET}\n\
-        start a local cluster with `clusterctl local up`, or specify a scheduler with --server HOST:PORT or --socket PATH\n\
+        start a local cluster with `clusterctl local up`, or specify a scheduler with --server \
+        HOST:PORT or --socket PATH\n\
         for a cluster of machines, see `clusterctl cluster init` and `clusterctl context import`"
     )]
     NoCluster {

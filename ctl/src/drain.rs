@@ -49,7 +49,12 @@ pub(crate) struct DrainOptions {
     #[command(flatten)]
     wait: WaitFlags,
     /// Time to wait for external connections that are still routed through the node to close
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "no_wait")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = humantime::parse_duration,
+        conflicts_with = "no_wait"
+    )]
     connections: Option<Duration>,
     /// Time until the machine goes down. Migrates several tasks at once, and freezes them longer if
     /// needed

@@ -60,6 +60,9 @@ pub fn run() -> ExitCode {
 
 /// Reads and validates manifests and Compose files as `apply -f` does, without a cluster. The fuzz
 /// targets call this.
+///
+/// # Errors
+/// Fails if a file can't be read or is invalid. The message lists the problems that were found.
 pub fn validate_files(files: &[String]) -> anyhow::Result<()> {
     let loaded = manifest::load(
         files,

@@ -223,14 +223,23 @@ macro_rules! kinds {
         })+
 
         /// Lists the selected API objects of a kind.
-        pub(crate) async fn select(client: &Client, kind: ObjectKind, selection: &Selection) -> Result<Vec<Object>, CallError> {
+        pub(crate) async fn select(
+            client: &Client,
+            kind: ObjectKind,
+            selection: &Selection,
+        ) -> Result<Vec<Object>, CallError> {
             match kind {
-                $(ObjectKind::$kind => Ok(client.list(selection).await?.into_iter().map(Object::$kind).collect())),+
+                $(ObjectKind::$kind =>
+                    Ok(client.list(selection).await?.into_iter().map(Object::$kind).collect())),+
             }
         }
 
         /// Fetches the API object with this kind and name.
-        pub(crate) async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Object, CallError> {
+        pub(crate) async fn get(
+            client: &Client,
+            kind: ObjectKind,
+            name: &str,
+        ) -> Result<Object, CallError> {
             match kind { $(ObjectKind::$kind => client.get(name).await.map(Object::$kind)),+ }
         }
 
@@ -238,8 +247,14 @@ macro_rules! kinds {
         pub(crate) enum ObjectWatch<'a> { $($kind(Watch<'a, wire::$kind>)),+ }
 
         impl<'a> ObjectWatch<'a> {
-            pub(crate) async fn open(client: &'a Client, kind: ObjectKind, selection: Selection) -> Result<Self, CallError> {
-                match kind { $(ObjectKind::$kind => client.watch(selection).await.map(ObjectWatch::$kind)),+ }
+            pub(crate) async fn open(
+                client: &'a Client,
+                kind: ObjectKind,
+                selection: Selection,
+            ) -> Result<Self, CallError> {
+                match kind {
+                    $(ObjectKind::$kind => client.watch(selection).await.map(ObjectWatch::$kind)),+
+                }
             }
 
             /// See [`Watch::next`].

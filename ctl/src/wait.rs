@@ -115,7 +115,8 @@ pub(crate) async fn unless_interrupted<T>(
         // Polls the signal first, so that its handler is installed before `wait` prints anything.
         biased;
         // Cancel-safe: the operation continues after `wait` is dropped.
-        interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| None).context("failed to listen for Ctrl-C"),
+        interrupted = tokio::signal::ctrl_c() =>
+            interrupted.map(|()| None).context("failed to listen for Ctrl-C"),
         ended = wait => ended.map(Some),
     }
 }

@@ -6,8 +6,9 @@
 //! process: a restarted agent adopts them.
 //!
 //! ```text
-//! scheduler --assignment--> leader --> node --actions--> lifecycle, send, receive --> runtime, image, network, checkpoint
-//!           <---reports----        <--         <-events--                          <--
+//! scheduler --assignment--> leader --> node --actions--> lifecycle, --> runtime, image,
+//!           <---reports----        <--      <--events--- send,      <-- network, checkpoint
+//!                                                        receive
 //! ```
 //!
 //! # Modules

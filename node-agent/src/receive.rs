@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! migration ------> stream -> inbox -> store, unpack -> restore -> frozen until commit -> release
-//! from_checkpoint --^                                      '-> fetch: post-copy pages from the source
+//! from_checkpoint --^                                      '-> fetch: post-copy pages
+//!                                                                     from the source
 //! ```
 
 mod budget;

@@ -2,9 +2,10 @@
 //! remaining state. Taking a checkpoint uses the same code, but writes to this node's disk.
 //!
 //! ```text
-//! migration -> precopy (memory and files) -> freeze -> stop_and_copy -> frozen until commit or abort
-//!                                                                        |-> kill; or retain for post-copy
-//!                                                                        '-> thaw
+//! migration -> precopy (memory and files) -> freeze -> stop_and_copy
+//!           -> frozen until commit or abort
+//!                |-> kill; or retain for post-copy
+//!                '-> thaw
 //! ```
 
 mod accounting;

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! source: producers --item--> [queue] --encoder thread--> [messages] --pace--> stream
-//!                 '-pages--> [queue] --encoder thread--> [messages] --pace--> parallel memory streams
+//!                 '-pages--> [queue] --encoder thread--> [messages] --pace--> parallel
+//!                                                                             memory streams
 //! target: stream --> pages: store thread
 //!                '-> archives: one thread each
 //! ```

@@ -78,8 +78,9 @@ fn kinds_macro(all: &FileDescriptorSet) -> String {
     });
 
     format!(
-        "/// Calls the macro `$define` for each kind of object, with its message, where it has conditions (`object`, \
-         `status` or `none`), its client, and its calls to get, list and watch.\n\
+        "/// Calls the macro `$define` for each kind of object, with its message, where it has \
+         conditions (`object`, `status` or `none`), its client, and its calls to get, list and \
+         watch.\n\
          #[macro_export] macro_rules! for_each_kind {{ ($define:ident) => {{ {} }}; }}",
         kinds.collect::<String>()
     )

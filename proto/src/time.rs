@@ -50,7 +50,9 @@ macro_rules! wire_time {
             fn us(&self) -> u64 {
                 let $type { seconds, nanos } = self.unwrap_or_default();
                 let seconds = u64::try_from(seconds).unwrap_or_default();
-                seconds.saturating_mul(1_000_000).saturating_add(u64::try_from(nanos / 1000).unwrap_or_default())
+                seconds
+                    .saturating_mul(1_000_000)
+                    .saturating_add(u64::try_from(nanos / 1000).unwrap_or_default())
             }
         }
     )+};

@@ -114,7 +114,8 @@ impl Api {
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($module:ident::$server:ident),+) => {$(
-                let serve = |api| wire::$module::$server::new(api).max_decoding_message_size(REQUEST_BYTES_MAX);
+                let serve = |api| wire::$module::$server::new(api)
+                    .max_decoding_message_size(REQUEST_BYTES_MAX);
                 routes.add_service(PerUser { api: self.clone(), serve });
             )+};
         }

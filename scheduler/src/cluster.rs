@@ -340,6 +340,10 @@ impl Cluster {
     }
 
     /// Like [`Cluster::propose`]. The command must have a request ID, because it may be sent again.
+    ///
+    /// # Errors
+    /// [`ProposeError::Refused`] if the state machine rejects the command.
+    /// [`ProposeError::Unknown`] means that the write may have been applied.
     pub async fn propose_command(&self, command: Command) -> Result<Reply, ProposeError> {
         self.handle.cluster_id().ok_or(ProposeError::Uninitialized)?;
         self.check_cluster_version(&command.op).await?;
@@ -362,6 +366,10 @@ impl Cluster {
 
     /// Proposes one of the leader's own operations like [`Cluster::propose_local`], and returns a
     /// refusal as an error.
+    ///
+    /// # Errors
+    /// [`ProposeError::Refused`] if the state machine rejects the operation. Otherwise, fails like
+    /// [`Cluster::propose_local`].
     pub async fn propose_as_leader(&self, op: Op) -> Result<Reply, ProposeError> {
         let applied = self.propose_local(Command::new(0, op)).await?;
         applied.result.map_err(|refusal| ProposeError::Refused(Box::new(refusal)))

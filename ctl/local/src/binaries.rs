@@ -22,6 +22,10 @@ pub struct Binaries {
 impl Binaries {
     /// Locates the scheduler, node agent and other Dray binaries in the directory of the current
     /// executable.
+    ///
+    /// # Errors
+    /// Fails if the current executable can't be located, or if `dray-scheduler` or
+    /// `dray-node-agent` isn't next to it. `dray-hollow` may be missing.
     pub fn next_to_current_exe() -> Result<Self> {
         let this = std::env::current_exe().context("failed to locate the current executable")?;
         let dir = this.parent().context("the current executable has no parent directory")?;

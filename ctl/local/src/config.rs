@@ -117,7 +117,8 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
     ]);
 
     format!(
-        "{top}\n[maintenance]\n{maintenance}\n[tls]\n{}\n[labels]\n{labels}\n[capacity]\n{capacity}",
+        "{top}\n[maintenance]\n{maintenance}\n[tls]\n{}\n[labels]\n{labels}\n[capacity]\n\
+         {capacity}",
         tls(layout, member)
     )
 }

@@ -50,6 +50,10 @@ struct HostResources {
 
 /// Tears down the local cluster in `dir`, if there is one. Calls `on_progress` with a description
 /// of each step.
+///
+/// # Errors
+/// Fails at once if another command holds the cluster's lock. A failed cleanup step doesn't stop
+/// the others, and all failures are returned together, but no files are deleted after one.
 pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)) -> Result<()> {
     let _held = dir.exists().then(|| lock(dir)).transpose()?;
     let resources = HostResources::find(dir)?;

@@ -135,8 +135,8 @@ fn has_default_route() -> bool {
 fn enable_nat() -> Result<()> {
     fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("failed to enable IP forwarding")?;
     let rules = format!(
-        "table ip outside {{ }}\ndelete table ip outside\ntable ip outside {{\n chain leaving {{\n type nat hook postrouting priority \
-         srcnat\n oifname != \"{SWITCH}\" masquerade\n }}\n}}\n"
+        "table ip outside {{ }}\ndelete table ip outside\ntable ip outside {{\n chain leaving {{\n \
+         type nat hook postrouting priority srcnat\n oifname != \"{SWITCH}\" masquerade\n }}\n}}\n"
     );
 
     let mut nft = Command::new("nft")

@@ -3,8 +3,8 @@
 //! ```text
 //!   fabric namespace:  one bridge, the underlay network
 //!        |             |              |               |
-//!   scheduler-1 ..  scheduler-N    node-1 ..       client        one network namespace each, on 10.77.0.0/24
-//!        |                            |
+//!   scheduler-1 ..  scheduler-N    node-1 ..       client     one network namespace each,
+//!        |                            |                       on 10.77.0.0/24
 //!   api.sock in DIR             own mount namespace with its own /run, own bridge and VXLAN
 //! ```
 //!
@@ -68,12 +68,20 @@ pub struct Cluster {
 
 impl Cluster {
     /// Opens the local cluster in `dir`, or returns `None` if there is none.
+    ///
+    /// # Errors
+    /// Fails if `dir` can't be resolved, if the cluster's record can't be read or parsed, or if the
+    /// directory was moved while its cluster was running.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
         Ok(ClusterRecord::open(&layout::resolve(dir)?)?.map(|record| Self { record }))
     }
 
     /// Starts the local cluster in `dir`, creating it if needed. Calls `on_progress` with a
     /// description of each step.
+    ///
+    /// # Errors
+    /// Fails if another command holds the cluster's lock, if `options` conflict with the existing
+    /// cluster, or if a setup step fails. What was created stays until `tear_down` removes it.
     pub async fn up(
         dir: &Path,
         options: &UpOptions,
@@ -99,9 +107,12 @@ impl Cluster {
         Ok(Self { record })
     }
 
-    /// Waits until all schedulers and nodes of the local cluster are healthy. Fails if one of their
-    /// daemons exits or the timeout expires. Calls `on_progress` with the names of those that
-    /// aren't ready yet.
+    /// Waits until all schedulers and nodes of the local cluster are healthy. Calls `on_progress`
+    /// with the names of those that aren't ready yet.
+    ///
+    /// # Errors
+    /// Fails if one of the daemons exits, if the timeout expires, or if the cluster's CPU weight
+    /// can't be lowered afterwards.
     pub async fn until_ready(
         &self,
         timeout: Duration,
@@ -117,6 +128,9 @@ impl Cluster {
     }
 
     /// Returns the current state of every member (simulated machine) of the local cluster.
+    ///
+    /// # Errors
+    /// Fails if the virtual switch can't be queried. A stopped or unhealthy member isn't an error.
     pub async fn status(&self) -> Result<BTreeMap<Member, MemberState>> {
         // A stopped cluster has no fabric namespace, and a status check must not create one.
         let wire = match NetNs::open(&self.layout().fabric()) {
@@ -137,8 +151,12 @@ impl Cluster {
         Ok(states)
     }
 
-    /// Starts one scheduler or node agent of the local cluster. Fails if it is already running. A
-    /// scheduler accepts connections when this returns.
+    /// Starts one scheduler or node agent of the local cluster. A scheduler accepts connections
+    /// when this returns.
+    ///
+    /// # Errors
+    /// Fails if the member has no daemon, is already running, or can't be started, or if a
+    /// scheduler exits or doesn't listen in time.
     pub async fn start(&self, member: Member, binaries: &Binaries) -> Result<()> {
         ensure!(member.has_process(), "{member} runs neither a scheduler nor a node agent");
         let started = up::start_member(self.layout(), member, binaries)?;
@@ -151,12 +169,20 @@ impl Cluster {
 
     /// Simulates the reboot of a node: its tasks end, and its agent starts with only its data
     /// directory.
+    ///
+    /// # Errors
+    /// Fails if `node` isn't a node, the cluster is stopped, or another command holds its lock. A
+    /// later failure can leave the node powered off.
     pub async fn reboot(&self, node: Member, binaries: &Binaries) -> Result<()> {
         reboot::reboot(&self.record, node, binaries).await
     }
 
     /// Sends a signal to one scheduler or node agent of the local cluster. For SIGKILL, also waits
     /// for the process to exit.
+    ///
+    /// # Errors
+    /// Fails if the member has no running daemon, if the signal can't be sent, or if the process
+    /// still runs 10 seconds after SIGKILL.
     pub fn signal(&self, member: Member, signal: Signal) -> Result<()> {
         ensure!(member.has_process(), "{member} runs neither a scheduler nor a node agent");
         let process = Process::of(self.layout(), member)
@@ -169,11 +195,19 @@ impl Cluster {
 
     /// Partitions one simulated machine from the rest of the local cluster. Its packets are
     /// dropped, as if its cable were unplugged.
+    ///
+    /// # Errors
+    /// Fails if the machine has no port on the virtual switch, as in a stopped cluster, or if the
+    /// caller lacks the privileges to change the network.
     pub async fn cut(&self, member: Member) -> Result<()> {
         Ok(self.wire().await?.cut(&self.layout().machine(member).to_string()).await?)
     }
 
     /// Reconnects a partitioned machine to the local cluster's network.
+    ///
+    /// # Errors
+    /// Fails if the machine has no port on the virtual switch, as in a stopped cluster, or if the
+    /// caller lacks the privileges to change the network.
     pub async fn join(&self, member: Member) -> Result<()> {
         Ok(self.wire().await?.join(&self.layout().machine(member).to_string()).await?)
     }
@@ -184,6 +218,10 @@ impl Cluster {
 
     /// Runs `work` on a new thread inside the namespaces of one of the local cluster's simulated
     /// machines. Processes that `work` spawns inherit them.
+    ///
+    /// # Errors
+    /// Fails without running `work` if the namespaces don't exist or can't be entered. Otherwise
+    /// returns the error of `work`.
     pub fn inside<T: Send>(
         &self,
         member: Member,

@@ -7,7 +7,9 @@ use super::help;
 fn page() -> String {
     let mut root = help::with_topics().term_width(100);
     root.build();
-    let mut page = "# Command line\n\n<!-- Generated from --help: UPDATE_DOCS=1 cargo test -p clusterctl reference -->\n\n".to_owned();
+    let mut page = "# Command line\n\n\
+        <!-- Generated from --help: UPDATE_DOCS=1 cargo test -p clusterctl reference -->\n\n"
+        .to_owned();
     let overview = root.render_long_help().to_string();
     page += &format!("`clusterctl` is also installed as `dray`.\n\n{}", code_block(&overview));
 

@@ -105,7 +105,8 @@ pub(crate) async fn run(
     tokio::select! {
         // Dropping `follow` detaches, which is what the other arms want.
         code = follow(session, (client, &wanted), typed, out) => Ok(ExitCode::from(code?)),
-        signal = termination_signal(&mut terminated, &mut hung_up) => Ok(ExitCode::from(128 + signal)),
+        signal = termination_signal(&mut terminated, &mut hung_up) =>
+            Ok(ExitCode::from(128 + signal)),
         Ok(()) = detached => {
             out.note(format_args!("\r\nDetached; {} is still running.\r", wanted.task));
             Ok(ExitCode::SUCCESS)
@@ -135,8 +136,8 @@ async fn follow(
             "failed to reattach to the container after a migration or a lost connection",
         )?;
         out.note(
-            "\r\n[Reattached after a migration or a lost connection. Recent input may have been lost; \
-             run `clusterctl logs` for the full output.]\r",
+            "\r\n[Reattached after a migration or a lost connection. Recent input may have been \
+             lost; run `clusterctl logs` for the full output.]\r",
         );
     }
 }

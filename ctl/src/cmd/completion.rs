@@ -26,7 +26,10 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Shell to generate the script for
-    #[arg(value_parser = ["bash", "zsh", "fish", "elvish", "powershell"], required_unless_present = "man")]
+    #[arg(
+        value_parser = ["bash", "zsh", "fish", "elvish", "powershell"],
+        required_unless_present = "man"
+    )]
     shell: Option<String>,
     /// Write man pages into this directory instead
     #[arg(long, value_name = "DIR", conflicts_with = "shell")]

@@ -2,8 +2,8 @@
 //! redacted.
 //!
 //! ```text
-//! cluster -> lists -> redact -> JSON, descriptions, logs ->\
-//!                                local cluster's daemons ---+-> temporary archive -> rename into place
+//! cluster -> lists -> redact -> JSON, descriptions, logs --+-> temporary archive
+//!                                local cluster's daemons --'     '-> rename into place
 //! ```
 //!
 //! The command doesn't modify the cluster or upload anything. Parts that can't be collected are
@@ -99,7 +99,10 @@ pub(crate) async fn run(
     let code = tokio::select! {
         // Poll the signals first, so that their handlers are installed before the file is created.
         biased;
-        interrupted = tokio::signal::ctrl_c() => { interrupted.context("failed to listen for Ctrl-C")?; EXIT_INTERRUPTED }
+        interrupted = tokio::signal::ctrl_c() => {
+            interrupted.context("failed to listen for Ctrl-C")?;
+            EXIT_INTERRUPTED
+        }
         _ = terminated.recv() => EXIT_TERMINATED,
         done = bundle(args, connection, out) => return done.map(|()| ExitCode::SUCCESS),
     };

@@ -47,7 +47,10 @@ If the schedulers have no quorum, `get` prints the last known state and exits wi
 Object kinds and their short names: ";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = format!("{EXAMPLES}{}. `all`, and kubectl's `pods`, `deployments`, `configmaps` and `pvc` work too.", known_kinds()))]
+#[command(after_help = format!(
+    "{EXAMPLES}{}. `all`, and kubectl's `pods`, `deployments`, `configmaps` and `pvc` work too.",
+    known_kinds()
+))]
 pub(crate) struct Args {
     /// Objects, as `tasks`, `redis-0`, `task redis-0` or `task/redis-0`
     #[arg(required = true, value_name = "KIND [NAME]")]

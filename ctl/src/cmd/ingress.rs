@@ -55,9 +55,8 @@ enum Command {
     #[command(after_help = "Examples:\n  # Stop serving all hosts\n  clusterctl ingress disable")]
     Disable,
     /// Print the root certificate of the ingress's internal CA
-    #[command(
-        after_help = "Examples:\n  # Trust the CA for one request\n  clusterctl ingress ca >ca.pem && curl --cacert ca.pem https://shop.localhost"
-    )]
+    #[command(after_help = "Examples:\n  # Trust the CA for one request\n  \
+        clusterctl ingress ca >ca.pem && curl --cacert ca.pem https://shop.localhost")]
     Ca,
 }
 
@@ -244,7 +243,10 @@ fn spec(settings: &ContainerSettings, floating_ip: Option<String>) -> Value {
     let container = json!({
         "image": settings.image,
         "command": ["caddy", "run", "--watch", "--config", format!("{ROUTES_DIR}/{CADDYFILE_KEY}")],
-        "env": [{ "name": "XDG_DATA_HOME", "value": "/data" }, { "name": "XDG_CONFIG_HOME", "value": "/tmp" }],
+        "env": [
+            { "name": "XDG_DATA_HOME", "value": "/data" },
+            { "name": "XDG_CONFIG_HOME", "value": "/tmp" },
+        ],
         "ports": [port(80, settings.http_port), port(443, settings.https_port)],
         "resources": { "requests": { "cpu": "100m", "memory": "64Mi" } },
         "files": [
@@ -253,16 +255,31 @@ fn spec(settings: &ContainerSettings, floating_ip: Option<String>) -> Value {
         ],
         "tmpfs": [{ "mountPath": "/tmp", "size": "16Mi" }],
         // Old certificates are better than no ingress, so the replica may be of any age.
-        "volumes": [{ "name": "data", "mountPath": "/data", "size": "256Mi", "replicas": 2, "replicationInterval": "10s", "maxLag": "365days" }],
-        "healthcheck": { "http": { "port": STATUS_PORT, "path": "/healthz" }, "interval": "5s", "timeout": "5s", "failureThreshold": 6 },
+        "volumes": [{
+            "name": "data",
+            "mountPath": "/data",
+            "size": "256Mi",
+            "replicas": 2,
+            "replicationInterval": "10s",
+            "maxLag": "365days",
+        }],
+        "healthcheck": {
+            "http": { "port": STATUS_PORT, "path": "/healthz" },
+            "interval": "5s",
+            "timeout": "5s",
+            "failureThreshold": 6,
+        },
     });
 
     json!({
-           "floatingIP": floating_ip, "priority": i32::MAX, "onNodeLoss": "restart",        "lease": "0s",
-    "update": { "minReady": "2s" },
-           "migration": { "timeout": "1m", "onTimeout": "force" },
-           "template": { "containers": [container] },
-       })
+        "floatingIP": floating_ip,
+        "priority": i32::MAX,
+        "onNodeLoss": "restart",
+        "lease": "0s",
+        "update": { "minReady": "2s" },
+        "migration": { "timeout": "1m", "onTimeout": "force" },
+        "template": { "containers": [container] },
+    })
 }
 
 fn definition(document: &Value) -> Result<Definition> {

@@ -48,7 +48,12 @@ enum Command {
         #[arg(long, value_name = "NAME", conflicts_with = "reusable")]
         name: Option<String>,
         /// How long the token is valid
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
+        #[arg(
+            long,
+            value_name = "DURATION",
+            default_value = "1h",
+            value_parser = humantime::parse_duration
+        )]
         ttl: Duration,
         #[command(flatten)]
         labels: LabelFlags,

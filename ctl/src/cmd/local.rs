@@ -25,7 +25,13 @@ use crate::output::{Format, Printer};
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// State directory of the local cluster
-    #[arg(long, global = true, env = "DRAY_LOCAL_DIR", value_name = "DIR", default_value = DEFAULT_DIR)]
+    #[arg(
+        long,
+        global = true,
+        env = "DRAY_LOCAL_DIR",
+        value_name = "DIR",
+        default_value = DEFAULT_DIR
+    )]
     dir: PathBuf,
     #[command(subcommand)]
     command: Command,
@@ -167,10 +173,18 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct UpArgs {
     /// Number of schedulers (default: 3)
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_SCHEDULERS)))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_SCHEDULERS))
+    )]
     schedulers: Option<u8>,
     /// Number of nodes (default: 3)
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_NODES)))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_NODES))
+    )]
     nodes: Option<u8>,
     /// Number of hollow (simulated) nodes, for scalability tests. Schedulers treat them as real
     /// nodes, but they run no containers. Their workloads can use any imported image
@@ -200,7 +214,12 @@ struct UpArgs {
     #[arg(long)]
     colocated: bool,
     /// Time to wait for the cluster to become ready
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "60s",
+        value_parser = humantime::parse_duration
+    )]
     wait: Duration,
 }
 

@@ -45,7 +45,11 @@ pub(crate) struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// Add a user, and print a context with the user's first token
-    #[command(visible_alias = "create", after_help = EXAMPLES, mut_arg("roles", |roles| roles.required(true)))]
+    #[command(
+        visible_alias = "create",
+        after_help = EXAMPLES,
+        mut_arg("roles", |roles| roles.required(true))
+    )]
     Add {
         #[command(flatten)]
         user: PutArgs,
@@ -80,7 +84,13 @@ struct PutArgs {
     #[arg(long = "role", value_name = "ROLE[:NAMESPACE]", value_delimiter = ',')]
     roles: Vec<RoleBinding>,
     /// Also accept client certificates with the user's name
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
     allow_certificate: Option<bool>,
     /// Validate the request without making changes
     #[arg(long)]

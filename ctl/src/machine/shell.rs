@@ -97,7 +97,8 @@ impl Shell {
         match (self, status.code()) {
             (Shell::Ssh { .. }, Some(SSH_FAILED)) => {
                 bail!(
-                    "ssh to {self} failed: {errors}\nrepeating the command is safe, and continues where it stopped"
+                    "ssh to {self} failed: {errors}\n\
+                     repeating the command is safe, and continues where it stopped"
                 )
             }
             _ if errors.is_empty() => bail!("on {self}: a script failed with {status}"),

@@ -287,11 +287,16 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
             "\nno leader ({heard} of {all} schedulers reachable): the cluster is read-only\n"
         ));
         text.push_str(
-            "tasks keep running on nodes that can reach more than half of all nodes; on other nodes, tasks with a lease are frozen\n",
+            "tasks keep running on nodes that can reach more than half of all nodes; on other \
+             nodes, tasks with a lease are frozen\n",
         );
-        text.push_str("showing the last known state; if the schedulers are lost for good, see `clusterctl cluster recover`\n");
         text.push_str(
-            "if only their addresses have changed, run `clusterctl scheduler add` with each new one\n",
+            "showing the last known state; if the schedulers are lost for good, see \
+             `clusterctl cluster recover`\n",
+        );
+        text.push_str(
+            "if only their addresses have changed, run `clusterctl scheduler add` with each new \
+             one\n",
         );
     }
 
@@ -301,7 +306,8 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
         view.agents.iter().map(|(version, count)| format!("{version} ({count})")).collect();
 
     text.push_str(&format!(
-        "\nnodes {} of {} ready, tasks {} of {} running\ncluster version {}, agents {}, CIDR {}, index {}\n",
+        "\nnodes {} of {} ready, tasks {} of {} running\n\
+         cluster version {}, agents {}, CIDR {}, index {}\n",
         nodes.ready,
         nodes.all,
         tasks.ready,
@@ -370,9 +376,11 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
         let seen: Vec<String> =
             hold.iter().map(|(node, index)| format!("\n  {node} has seen entry {index}")).collect();
         warnings.push(format!(
-            "the cluster is ON HOLD: the schedulers' log may lack entries that nodes have already acted on{}\n\
+            "the cluster is ON HOLD: the schedulers' log may lack entries that nodes have already \
+             acted on{}\n\
             tasks keep running, but the cluster is read-only and `get` shows stale state\n\
-            `clusterctl cluster resume` shows the difference, and adopts what the nodes run; see docs/recovery.md",
+            `clusterctl cluster resume` shows the difference, and adopts what the nodes run; see \
+             docs/recovery.md",
             seen.concat()
         ));
     }

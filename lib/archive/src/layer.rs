@@ -53,6 +53,9 @@ pub enum ChangeKind {
 impl WritableLayer {
     /// Lists the container's filesystem changes relative to its container image, keyed by absolute
     /// path.
+    ///
+    /// # Errors
+    /// Fails if an entry of the writable layer or of the container image can't be read.
     pub fn changes(&self) -> io::Result<BTreeMap<PathBuf, ChangeKind>> {
         let mut changes = BTreeMap::new();
         self.visit(|Difference { path, entry, image, replaces }| {

@@ -23,6 +23,10 @@ pub fn top_name(source: &str) -> &str {
 
 /// Packs a file or directory into a tar archive, under its [`top_name`]. If `source` is a symlink
 /// and `follow_link` is set, packs the link's target instead.
+///
+/// # Errors
+/// Refuses a `source` that is a device, pipe or socket, or is in `/proc` or `/sys`. If reading a
+/// file or writing to `archive` fails, the archive is incomplete.
 pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<()> {
     let name = Path::new(top_name(source));
     let source = Path::new(source);

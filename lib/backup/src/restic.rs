@@ -110,6 +110,10 @@ impl Repository {
     }
 
     /// Lists all of Dray's backups.
+    ///
+    /// # Errors
+    /// Fails with restic's error output if it can't read the repository, or if the list is too
+    /// large or malformed.
     pub async fn snapshots(&self) -> Result<Vec<ResticSnapshot>> {
         // Without a lock, a restore works also if the cluster died while it was deleting expired
         // backups.
@@ -127,6 +131,10 @@ impl Repository {
     }
 
     /// Starts a backup.
+    ///
+    /// # Errors
+    /// Fails if `setpriv` can't be started. restic's own errors come from [`Upload::commit`] or
+    /// [`Upload::abort`].
     pub fn upload<'a>(&self, group: &'a BackupGroup) -> Result<Upload<'a>> {
         let file = format!("{}.volumes", group.name.replace('/', "_"));
         let tags = group.tags().join(",");
@@ -139,6 +147,10 @@ impl Repository {
     }
 
     /// Starts reading a backup, in the format of `volume export`.
+    ///
+    /// # Errors
+    /// Fails if the backup contains no file, or `setpriv` can't be started. restic's own errors
+    /// come from [`Restic::wait`].
     pub fn download(&self, snapshot: &ResticSnapshot) -> Result<(Restic, ChildStdout)> {
         let file = snapshot
             .paths
@@ -148,6 +160,9 @@ impl Repository {
     }
 
     /// Deletes those backups of a group that `keep` doesn't retain.
+    ///
+    /// # Errors
+    /// Fails if restic can't list, forget or prune the backups. Some may already be deleted.
     pub async fn forget_expired(&self, group: &BackupGroup, keep: RetentionPolicy) -> Result<()> {
         let snapshots = if keep.keeps_all() { Vec::new() } else { self.snapshots().await? };
         let expired = group.expired(&snapshots, keep, unix_ms());
@@ -262,6 +277,10 @@ impl Restic {
 impl Upload<'_> {
     /// Stores the backup. Volumes are exported by name, so this checks that the name still means
     /// the same ones among the `current` volumes.
+    ///
+    /// # Errors
+    /// Stores nothing if the volumes were replaced during the backup. Otherwise, fails like
+    /// [`Restic::wait`].
     pub async fn commit(self, current: &Volumes) -> Result<()> {
         if !self.group.is_unchanged_in(current) {
             let message =

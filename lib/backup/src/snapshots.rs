@@ -194,9 +194,10 @@ impl ResticSnapshot {
 
 /// Selects the backup of a volume or task to restore: the one matching `id`, or else the latest.
 ///
-/// Fails with a list of candidates if several volumes have had the name: after a node is lost, the
-/// latest backup may be of the empty volume that replaced the lost one. A future-dated backup also
-/// makes the choice ambiguous.
+/// # Errors
+/// Fails if no backup matches. Fails with a list of candidates if `id` matches several, or if
+/// several volumes have had the name: after a node is lost, the latest backup may be of the empty
+/// volume that replaced the lost one. A future-dated backup also makes the choice ambiguous.
 pub fn select_backup<'a>(
     name: &str,
     id: Option<&str>,
@@ -242,7 +243,8 @@ pub fn select_backup<'a>(
             };
 
             Err(BackupError::Usage(format!(
-                "cannot select a backup of {name}: multiple {why}. Use --snapshot to choose one of:\n{}",
+                "cannot select a backup of {name}: multiple {why}. Use --snapshot to choose \
+                 one of:\n{}",
                 list.join("\n")
             )))
         }

@@ -117,6 +117,10 @@ impl Client {
 
     /// Sends a request, failing over until a scheduler responds. `request` is called once per
     /// attempt and must send the same request each time.
+    ///
+    /// # Errors
+    /// [`CallError::Refused`] has a scheduler's error response. [`CallError::Unreachable`] means
+    /// that none responded in time; a write may still have been applied.
     pub async fn call<T, F>(&self, request: impl Fn(Channel) -> F) -> Result<T, CallError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -182,6 +186,10 @@ impl Client {
 
     /// Like [`Client::call`], with an explicit retry policy and per-attempt timeout. If `attempt`
     /// is `None`, an attempt is limited only by the timeout that was set.
+    ///
+    /// # Errors
+    /// Fails like [`Client::call`]. A retryable error is returned only once `retry` gives up or the
+    /// timeout expires.
     pub async fn call_with<T, F>(
         &self,
         retry: RetryPolicy,

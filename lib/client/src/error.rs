@@ -13,7 +13,11 @@ pub enum CallError {
     /// No scheduler responded.
     #[error(
         "{}; tried:{}\n{}",
-        if *.timed_out { "no scheduler answered in time" } else { "unable to connect to any scheduler" },
+        if *.timed_out {
+            "no scheduler answered in time"
+        } else {
+            "unable to connect to any scheduler"
+        },
         .tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect::<String>(),
         if *.timed_out { SLOW_ADVICE.into() } else { advice(.tried) }
     )]
@@ -59,8 +63,10 @@ fn advice(tried: &[(String, String)]) -> String {
     const DISTRUST: &str = "one side doesn't accept the other's certificate: yours has expired or \
                             is from before a rotation of the cluster key, or this is another \
                             cluster; ask an admin for a new context or certificate";
-    const DOWN: &str = "check that the cluster is running (for a local one, `clusterctl local status`), or specify \
-        another scheduler with --server HOST:PORT or --socket PATH\nif schedulers are lost for good, see docs/recovery.md";
+    const DOWN: &str = "check that the cluster is running (for a local one, \
+                        `clusterctl local status`), or specify another scheduler with \
+                        --server HOST:PORT or --socket PATH\n\
+                        if schedulers are lost for good, see docs/recovery.md";
 
     let any = |is: fn(&str) -> bool| tried.iter().any(|(_, cause)| is(cause));
     match (any(is_distrust), any(is_vague)) {

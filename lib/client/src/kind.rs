@@ -119,11 +119,17 @@ dray_proto::for_each_kind!(kind);
 
 impl Client {
     /// Fetches an object by name.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if the object doesn't exist. Otherwise, fails like [`Client::call`].
     pub async fn get<T: Kind>(&self, name: &str) -> Result<T, CallError> {
         self.call(|channel| T::get(channel, name.to_owned())).await
     }
 
     /// Like [`Client::get`], but returns `None` if the object doesn't exist.
+    ///
+    /// # Errors
+    /// Fails like [`Client::call`], except for `NOT_FOUND`.
     pub async fn find<T: Kind>(&self, name: &str) -> Result<Option<T>, CallError> {
         match self.get(name).await {
             Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
@@ -132,6 +138,9 @@ impl Client {
     }
 
     /// Fetches all pages of a list.
+    ///
+    /// # Errors
+    /// Fails like [`Client::call`] if the request for any page fails. Earlier pages are discarded.
     pub async fn list<T: Kind>(&self, selection: &Selection) -> Result<Vec<T>, CallError> {
         let mut all = Vec::new();
         let mut token = String::new();

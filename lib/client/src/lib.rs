@@ -3,8 +3,11 @@
 //! ```text
 //! let client = Client::with_sockets(&["/run/dray-scheduler/api.sock".into()])?;
 //! let tasks = client.list::<Task>(&Selection::filter("node=node-1")).await?;
-//! let request = DrainNodeRequest { name: "node-1".into(), request_id: request_id(), ..Default::default() };
-//! client.call(async |channel| NodeServiceClient::new(channel).drain_node(request.clone()).await).await?;
+//! let request =
+//!     DrainNodeRequest { name: "node-1".into(), request_id: request_id(), ..Default::default() };
+//! client
+//!     .call(async |channel| NodeServiceClient::new(channel).drain_node(request.clone()).await)
+//!     .await?;
 //! ```
 //!
 //! [`Client::call`] sends any request, and fails over between schedulers. [`Client::get`],

@@ -49,6 +49,9 @@ pub struct Watch<'a, T> {
 
 impl Client {
     /// Opens a watch, which first reports all existing objects of the selection.
+    ///
+    /// # Errors
+    /// Fails like [`Client::call`] if no scheduler accepts the watch.
     pub async fn watch<T: Kind>(&self, selection: Selection) -> Result<Watch<'_, T>, CallError> {
         let mut watch = Watch { client: self, selection, stream: None, after: 0, synced: false };
         watch.stream = Some(watch.connect(RetryPolicy::FailFast).await?);
@@ -57,6 +60,9 @@ impl Client {
 
     /// Calls `judge` with an object's current state and after each change, until it breaks. The
     /// state is `None` while the object doesn't exist. Has no time limit.
+    ///
+    /// # Errors
+    /// Fails if the watch can't be opened, or like [`Watch::next`] if it can't be continued.
     pub async fn wait<T: Kind, R>(
         &self,
         name: &str,
@@ -82,6 +88,10 @@ impl Client {
 
 impl<T: Kind> Watch<'_, T> {
     /// Waits for the next watch event, reconnecting if the stream breaks.
+    ///
+    /// # Errors
+    /// Fails if a scheduler ends or refuses the watch with an error that isn't retryable, or if
+    /// none responds to a reconnect within the client's timeout.
     pub async fn next(&mut self) -> Result<WatchEvent<T>, CallError> {
         loop {
             let Some(stream) = &mut self.stream else {

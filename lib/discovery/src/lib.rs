@@ -54,7 +54,11 @@ pub enum DiscoveryError {
     #[error("timed out waiting for scheduler {0}")]
     Timeout(String),
     /// The scheduler refused to open a session with this node.
-    #[error("failed to open a session with scheduler {scheduler}: {} ({:?})", .status.message(), .status.code())]
+    #[error(
+        "failed to open a session with scheduler {scheduler}: {} ({:?})",
+        .status.message(),
+        .status.code()
+    )]
     Refused {
         /// The scheduler's address.
         scheduler: String,
@@ -80,12 +84,19 @@ impl DiscoveryError {
 
     /// Whether the cluster is on hold, and so wants the node's assignment.
     pub fn is_on_hold(&self) -> bool {
-        matches!(self, DiscoveryError::Refused { status, .. } if Reason::of(status) == Some(Reason::ClusterOnHold))
+        matches!(
+            self,
+            DiscoveryError::Refused { status, .. }
+                if Reason::of(status) == Some(Reason::ClusterOnHold)
+        )
     }
 
     /// Whether the `Hello` was too large. It may have a large assignment only during a hold.
     pub fn is_too_large(&self) -> bool {
-        matches!(self, DiscoveryError::Refused { status, .. } if status.code() == tonic::Code::OutOfRange)
+        matches!(
+            self,
+            DiscoveryError::Refused { status, .. } if status.code() == tonic::Code::OutOfRange
+        )
     }
 
     /// The scheduler's message, if it refused the agent for a reason that only an operator can fix.

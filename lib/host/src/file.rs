@@ -9,13 +9,19 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// Atomically replaces a file's content, without fsync, so a power loss may corrupt the file. On
-/// error the old content is kept.
+/// Atomically replaces a file's content, without fsync, so a power loss may corrupt the file.
+///
+/// # Errors
+/// Fails if the sibling file can't be created, written or renamed. The old content is kept.
 pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     replace(path, content, |_| Ok(()))
 }
 
 /// Atomically replaces a file's content and syncs it to disk before returning.
+///
+/// # Errors
+/// Fails like [`replace_file`], or if a sync fails. If only the directory's sync fails, the new
+/// content is in place but may not survive a power loss.
 pub fn replace_file_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     // Sync the content before the rename, then sync the directory to persist the rename.
     replace(path, content, File::sync_data)?;

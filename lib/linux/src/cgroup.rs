@@ -17,6 +17,10 @@ pub const DESCENDANTS_MAX: usize = 512;
 pub const DEPTH_MAX: usize = 16;
 
 /// Returns a cgroup and all cgroups below it, parents first, each with its processes.
+///
+/// # Errors
+/// Fails if a cgroup can't be read; [`is_gone`] tells whether `top` no longer exists. A cgroup
+/// below it that is removed during the walk is no error.
 pub fn processes(top: &Path) -> io::Result<Vec<(PathBuf, Vec<i32>)>> {
     let mut found = Vec::new();
     collect(&open_dir(CWD, top)?, top, &mut found)?;
@@ -24,6 +28,9 @@ pub fn processes(top: &Path) -> io::Result<Vec<(PathBuf, Vec<i32>)>> {
 }
 
 /// Removes a cgroup and those below it, which must have no processes. Succeeds if it doesn't exist.
+///
+/// # Errors
+/// `EBUSY` if a cgroup still has processes. Others may already be removed.
 pub fn remove(top: &Path) -> io::Result<()> {
     remove_at(CWD, &CString::new(top.as_os_str().as_bytes())?)
 }

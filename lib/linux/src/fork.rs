@@ -42,6 +42,10 @@ struct CloneArgs {
 
 /// Forks the caller, and returns in both processes. Unless the caller is single-threaded, like the
 /// shim, the child may only make system calls. It must end with an exec or [`exit_now`].
+///
+/// # Errors
+/// See clone(2): for example, `EAGAIN` at a limit on processes, or `EPERM` without the capability
+/// for a new namespace. No child exists then.
 pub fn clone3(options: &CloneOptions<'_>) -> io::Result<Forked> {
     let widen = |value: i32| u64::from(value.cast_unsigned());
     assert_eq!(

@@ -37,6 +37,9 @@ impl InodeGoal {
 
     /// Sets the goal. A number beyond the file system's last inode is ignored by the kernel, so
     /// check the number that a file gets.
+    ///
+    /// # Errors
+    /// The kernel rejects a number that doesn't fit in 32 bits.
     pub fn set(&self, inode: u64) -> io::Result<()> {
         self.0.write_all_at(inode.to_string().as_bytes(), 0)
     }
@@ -52,11 +55,17 @@ pub fn ext4_settings(device: u64) -> io::Result<PathBuf> {
 }
 
 /// Creates a file without a name on the file system of `dir`. linkat(2) can give it one.
+///
+/// # Errors
+/// `EOPNOTSUPP` if the file system lacks `O_TMPFILE`, and `ENOSPC` if it has no free inode.
 pub fn create_unnamed(dir: impl AsFd) -> rustix::io::Result<OwnedFd> {
     openat(dir, ".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)
 }
 
 /// Makes a new tmpfs number its files from [`FIRST_CONTAINER_INODE`].
+///
+/// # Errors
+/// Fails if `tmpfs` can't be opened, or like [`create_unnamed`].
 pub fn skip_reserved_inodes(tmpfs: &Path) -> io::Result<()> {
     let root = File::open(tmpfs)?;
     while fstat(create_unnamed(&root)?)?.st_ino + 1 < FIRST_CONTAINER_INODE {}

@@ -17,6 +17,9 @@ pub fn is_mount_point(path: &Path) -> bool {
 }
 
 /// Attaches a detached mount of a directory at `dir`, which is created if it is missing.
+///
+/// # Errors
+/// Fails if `dir` can't be created, or with an error of move_mount(2), which leaves `dir` behind.
 pub fn attach(mount: impl AsFd, dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     Ok(move_mount(mount, "", CWD, dir, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
@@ -24,6 +27,10 @@ pub fn attach(mount: impl AsFd, dir: &Path) -> io::Result<()> {
 
 /// Unmounts `dir`, even if it is in use, and removes it. That also unmounts the copies in other
 /// mount namespaces. Does nothing if `dir` is missing.
+///
+/// # Errors
+/// `EPERM` without `CAP_SYS_ADMIN`, and `ENOTEMPTY` if `dir` has files after the unmount. It is no
+/// error if nothing is mounted there.
 pub fn remove_mount(dir: &Path) -> io::Result<()> {
     match unmount(dir, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
         Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}

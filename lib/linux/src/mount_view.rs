@@ -24,6 +24,10 @@ pub fn is_chrooted(pid: i32) -> bool {
 
 impl MountView {
     /// Returns a view of the mount namespace of a process.
+    ///
+    /// # Errors
+    /// Fails if the process has exited or can't be inspected, or if it is chrooted and no thread
+    /// can enter its mount namespace (setns(2)).
     pub fn of(pid: i32) -> io::Result<Self> {
         let dir = PathBuf::from(format!("/proc/{pid}"));
         if !is_chrooted(pid) {

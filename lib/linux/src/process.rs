@@ -11,12 +11,19 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-/// Opens a pidfd of a process. Fails with `ESRCH` if there is no such process.
+/// Opens a pidfd of a process.
+///
+/// # Errors
+/// `ESRCH` if there is no such process.
 pub fn pidfd(pid: i32) -> io::Result<OwnedFd> {
     Ok(pidfd_open(Pid::from_raw(pid).ok_or(Errno::SRCH)?, PidfdFlags::empty())?)
 }
 
 /// Duplicates descriptor `fd` of the process behind `pidfd` into this process.
+///
+/// # Errors
+/// `EBADF` if `fd` isn't open in that process, `ESRCH` if the process is gone, and `EPERM` without
+/// the permission to trace it (pidfd_getfd(2)).
 pub fn duplicate_fd(pidfd: impl AsFd, fd: i32) -> io::Result<OwnedFd> {
     Ok(pidfd_getfd(pidfd, fd, PidfdGetfdFlags::empty())?)
 }
@@ -28,6 +35,9 @@ pub fn has_exited(pidfd: impl AsFd) -> bool {
 
 /// Waits until `fd` is readable or hung up, and returns false on timeout. A pidfd becomes readable
 /// when its process exits.
+///
+/// # Errors
+/// `EINVAL` if `timeout` doesn't fit in a `timespec`, or an error of poll(2) other than `EINTR`.
 pub fn wait_readable(fd: impl AsFd, timeout: Duration) -> io::Result<bool> {
     let started = Instant::now();
     let ready = retry_on_intr(|| {
@@ -41,6 +51,9 @@ pub fn wait_readable(fd: impl AsFd, timeout: Duration) -> io::Result<bool> {
 }
 
 /// Waits until one of two descriptors is readable or hung up, and returns for each whether it is.
+///
+/// # Errors
+/// Returns the errors of poll(2), such as `ENOMEM`, but retries after `EINTR`.
 pub fn wait_either(first: impl AsFd, second: impl AsFd) -> io::Result<[bool; 2]> {
     let mut fds = [PollFd::new(&first, PollFlags::IN), PollFd::new(&second, PollFlags::IN)];
     retry_on_intr(|| poll(&mut fds, None))?;
@@ -49,12 +62,19 @@ pub fn wait_either(first: impl AsFd, second: impl AsFd) -> io::Result<[bool; 2]>
 
 /// Opens a process's memory for reading and writing, regardless of page protection
 /// (proc_pid_mem(5)).
+///
+/// # Errors
+/// `ENOENT` or `ESRCH` if the process is gone, and `EACCES` without the permission to trace it.
 pub fn open_memory(pid: i32) -> io::Result<File> {
     File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))
 }
 
 /// Lists a process's file descriptors whose link in `/proc/PID/fd` has a wanted target. Empty if
 /// the process has exited.
+///
+/// # Errors
+/// Fails if `/proc/PID/fd` can't be listed, such as with `EACCES`. A link that can't be read is
+/// skipped.
 pub fn descriptors(pid: i32, is_wanted: impl Fn(&Path) -> bool) -> io::Result<Vec<i32>> {
     let list = || {
         let mut numbers = Vec::new();

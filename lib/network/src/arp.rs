@@ -127,6 +127,10 @@ impl NodeNetwork {
     }
 
     /// Broadcasts a gratuitous ARP for a local task to every container on this node's bridge.
+    ///
+    /// # Errors
+    /// Fails if the kernel doesn't accept the frame, for example because the bridge is down or has
+    /// been deleted.
     pub fn announce(&self, address: Ipv4Addr) -> Result<(), AnnounceError> {
         let sent = self.sender.send(self.links.bridge, &announcement(address));
         sent.map_err(|cause| AnnounceError { address, cause })

@@ -79,6 +79,10 @@ pub fn plan_bridge(
 }
 
 /// Creates or updates a Linux bridge to match `want`, and returns its network interface.
+///
+/// # Errors
+/// Stops at the first change that the kernel rejects. Earlier changes stay, and the next call
+/// continues from there.
 pub async fn ensure_bridge(netlink: &Netlink, want: &BridgeSpec) -> Result<Link, LinkError> {
     let have = netlink.find(want.name).await?;
     let addresses = match &have {

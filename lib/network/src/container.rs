@@ -34,6 +34,10 @@ pub enum AbortConnectionsError {
 impl NodeNetwork {
     /// Sets the overlay MTU, capped at what this node's underlay allows. It applies to
     /// `containers`, including their open connections, and to containers that are connected later.
+    ///
+    /// # Errors
+    /// Stops at the first namespace that can't be entered or interface that rejects the MTU.
+    /// Containers that are connected later get the new MTU even then.
     pub async fn set_overlay_mtu(&self, mtu: u32, containers: &[NetNs]) -> Result<(), LinkError> {
         let mtu = mtu.min(self.largest_mtu);
         self.mtu.store(mtu, Ordering::Relaxed);
@@ -65,6 +69,10 @@ impl NetNs {
     /// Aborts all connections in this namespace to the given addresses. Their sockets fail
     /// immediately with `ECONNABORTED`, and UDP sockets are disconnected. Blocks for a few
     /// milliseconds. Does nothing on a kernel that can't destroy sockets.
+    ///
+    /// # Errors
+    /// Fails if the namespace can't be entered or `ss` can't be started. The exit status of `ss` is
+    /// ignored.
     pub fn abort_connections(
         &self,
         transport: Transport,

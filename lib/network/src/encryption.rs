@@ -1,7 +1,10 @@
 //! Encrypts container traffic between nodes with WireGuard.
 //!
 //! ```text
-//! dray-vx --datagram to another node's tunnel--> dray-wg --encrypted--> dray-wg of that node --> its dray-vx
+//! dray-vx --datagram to another node's tunnel--> dray-wg
+//!                                                   | encrypted
+//!                                                   v
+//!                      its dray-vx <-- dray-wg of that node
 //! ```
 //!
 //! A routing rule sends the VXLAN datagrams through the WireGuard link, transparently to the
@@ -54,6 +57,10 @@ pub enum EncryptionError {
 
 /// Sets up the WireGuard link, routes UDP traffic to `port` on other nodes through it, and returns
 /// this node's public key. Idempotent: an existing link and key are kept.
+///
+/// # Errors
+/// Fails if the kernel lacks WireGuard, `wg` is missing or fails, or `underlay` is on no interface
+/// with a large enough MTU. What has been set up stays.
 pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, EncryptionError> {
     let netlink = Netlink::open()?;
     if netlink.find(WIREGUARD_LINK).await?.is_none() {
@@ -83,6 +90,10 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
 impl NodeNetwork {
     /// Replaces the WireGuard peers with `nodes`, a map from underlay address to public key. Blocks
     /// for a few milliseconds.
+    ///
+    /// # Errors
+    /// Fails if `wg` is missing, or refuses because the WireGuard link is gone or a key is
+    /// malformed.
     pub fn set_wireguard_peers(
         &self,
         nodes: &BTreeMap<Ipv4Addr, String>,

@@ -108,6 +108,10 @@ pub enum FirewallError {
 
 impl NodeNetwork {
     /// Atomically replaces the node's firewall rules. Blocks for about 20 ms.
+    ///
+    /// # Errors
+    /// If `nft` is missing or rejects the rules, the old ones stay. After `Forward` or `Conntrack`,
+    /// the new rules are already loaded.
     pub fn apply_firewall(&self, rules: &FirewallRules) -> Result<(), FirewallError> {
         self.namespace().run(|| {
             let node = rules::Node { spec: self.spec(), is_router: is_router() };
@@ -128,6 +132,9 @@ impl NodeNetwork {
 
     /// Like [`Self::apply_firewall`], but quicker if `wanted` only adds instances to the rules that
     /// are `applied`.
+    ///
+    /// # Errors
+    /// As for [`Self::apply_firewall`], to which it falls back if the instances can't be added.
     pub fn update_firewall(
         &self,
         applied: Option<&FirewallRules>,
@@ -143,6 +150,9 @@ impl NodeNetwork {
 
     /// Lists the floating IPs of other nodes' tasks for which packets from the outside have just
     /// arrived here.
+    ///
+    /// # Errors
+    /// Returns `Read` if the kernel's set of these addresses can't be listed.
     pub fn forwarded_floating_ips(&self) -> Result<Vec<Ipv4Addr>, FirewallError> {
         self.namespace().run(|| list_addresses("detours").map_err(FirewallError::Read))?
     }
@@ -150,6 +160,10 @@ impl NodeNetwork {
     /// Whether the loaded rules are still there, and right for the machine. Loading
     /// `/etc/nftables.conf` flushes them, and Docker makes the machine a router. If so, enables
     /// forwarding on interfaces that are new.
+    ///
+    /// # Errors
+    /// Returns `Read` if nftables can't be queried, and `Forward` if an interface's sysctl can't be
+    /// written. Missing rules are no error.
     pub fn check_firewall(&self) -> Result<bool, FirewallError> {
         self.namespace().run(|| {
             let is_loaded = sets::are_loaded().map_err(FirewallError::Read)?;
@@ -211,6 +225,10 @@ fn enable_link_forwarding() -> io::Result<()> {
 
 /// Checks that `nft` is installed and that the kernel supports the firewall's features. Changes
 /// nothing.
+///
+/// # Errors
+/// Returns `Run` if `nft` can't be started, and `Refused` if the kernel lacks a feature or the
+/// caller lacks `CAP_NET_ADMIN`.
 pub fn check_firewall_support() -> Result<(), FirewallError> {
     load("-cf", PROBE_RULESET)
 }

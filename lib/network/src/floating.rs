@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   client --ARP--> the task's node, whose agent answers
-//!   client --> any node: route FLOATING via TASK dev dray0 --> the container, which has both addresses
+//!   client --> any node: route FLOATING via TASK dev dray0 --> the container (has both addresses)
 //!   container: default route with the source FLOATING --> its node --> client
 //! ```
 //!
@@ -61,6 +61,9 @@ pub enum FloatingIpError {
 
 /// Lists the machine's IPv4 addresses, each with its prefix, except those of loopback and Dray's
 /// own interfaces.
+///
+/// # Errors
+/// Fails if no netlink socket can be opened, or the interfaces or their addresses can't be listed.
 pub async fn machine_addresses() -> Result<Vec<Ipv4Net>, LinkError> {
     Ok(uplinks(&Netlink::open()?).await?.into_iter().map(|(address, _)| address).collect())
 }
@@ -79,6 +82,10 @@ pub(crate) async fn uplinks(netlink: &Netlink) -> Result<Vec<(Ipv4Net, Link)>, L
 
 impl NodeNetwork {
     /// Replaces the routes to floating IPs. `wanted` maps each to the IP address of its task.
+    ///
+    /// # Errors
+    /// Stops at the first route that the kernel rejects, for example one via an address outside the
+    /// bridge's network. Earlier changes stay.
     pub async fn set_floating_routes(
         &self,
         wanted: &BTreeMap<Ipv4Addr, Ipv4Addr>,
@@ -87,7 +94,10 @@ impl NodeNetwork {
         let listed = self.netlink.route_messages().await?;
         let is_wanted = |route: &RouteMessage| {
             route.attributes.iter().any(|attribute| {
-                matches!(attribute, RouteAttribute::Destination(RouteAddress::Inet(to)) if wanted.contains_key(to))
+                matches!(
+                    attribute,
+                    RouteAttribute::Destination(RouteAddress::Inet(to)) if wanted.contains_key(to)
+                )
             })
         };
 
@@ -112,6 +122,9 @@ impl NodeNetwork {
     }
 
     /// Whether a task instance's traffic is unblocked. `None` if it has no veth pair.
+    ///
+    /// # Errors
+    /// As for [`Netlink::find`].
     pub async fn is_unblocked(&self, instance: &str) -> Result<Option<bool>, LinkError> {
         let link = self.netlink.find(&host_end_name(instance)).await?;
         Ok(link.map(|link| link.controller == Some(self.links.bridge)))
@@ -123,6 +136,10 @@ impl NodeNetwork {
     }
 
     /// Starts receiving the ARP messages on the interface that has an address in `network`.
+    ///
+    /// # Errors
+    /// Returns `NotOnNetwork` if no such interface exists, and `Arp` if the packet socket can't be
+    /// opened, which requires `CAP_NET_RAW`.
     pub async fn arp_responder(
         &self,
         address: Ipv4Addr,
@@ -147,6 +164,10 @@ impl NodeNetwork {
 impl ArpResponder {
     /// Returns the MAC address of another machine that answers for the address (RFC 5227, section
     /// 2.1).
+    ///
+    /// # Errors
+    /// Returns `Arp` if the packet socket fails, for example because the interface is down. Whether
+    /// the address is in use is then unknown.
     pub async fn probe(&self) -> Result<Option<Mac>, FloatingIpError> {
         for _ in 0..PROBES {
             self.send(ArpOperation::Request, Ipv4Addr::UNSPECIFIED, (Mac([0; 6]), self.address))?;
@@ -160,6 +181,9 @@ impl ArpResponder {
 
     /// Waits until a host asks for the address. Another node's announcement is no such request.
     /// Cancel-safe.
+    ///
+    /// # Errors
+    /// Returns `Arp` if the packet socket can't be read.
     pub async fn next_request(&self) -> Result<ArpRequester, FloatingIpError> {
         let asks = |message: &ArpMessage| {
             message.operation == ArpOperation::Request
@@ -169,12 +193,19 @@ impl ArpResponder {
         Ok(ArpRequester(self.receive(asks).await?.sender))
     }
 
+    /// Tells a host that the floating IP is at this node's MAC address.
+    ///
+    /// # Errors
+    /// Returns `Arp` if the frame can't be sent, for example because the interface is down.
     pub fn reply(&self, ArpRequester(to): ArpRequester) -> Result<(), FloatingIpError> {
         self.send(ArpOperation::Reply, self.address, to)
     }
 
     /// Broadcasts a gratuitous ARP, as a request and as a reply, because some routers heed only one
     /// of them.
+    ///
+    /// # Errors
+    /// Returns `Arp` if either frame can't be sent, for example because the interface is down.
     pub fn announce(&self) -> Result<(), FloatingIpError> {
         self.send(ArpOperation::Request, self.address, (Mac([0; 6]), self.address))?;
         self.send(ArpOperation::Reply, self.address, (Mac::BROADCAST, self.address))

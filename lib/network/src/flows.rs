@@ -90,6 +90,10 @@ impl NodeNetwork {
     /// Lists the external connections of a task that is migrating away, whichever node performs NAT
     /// for them. Inbound connections that are still in the handshake are deleted from conntrack, so
     /// that the client's retry reaches the task's new node.
+    ///
+    /// # Errors
+    /// Fails if the conntrack table can't be listed or an entry can't be deleted. Some handshakes
+    /// may have been deleted by then.
     pub fn flows(
         &self,
         task: Ipv4Addr,
@@ -130,6 +134,9 @@ impl NodeNetwork {
 
     /// Counts, per task, the external connections for which this node performs NAT, including tasks
     /// that now run elsewhere.
+    ///
+    /// # Errors
+    /// Fails if the node's namespace can't be entered or its conntrack table can't be listed.
     pub fn count_nat_flows(&self) -> Result<BTreeMap<Ipv4Addr, u32>, FlowError> {
         let range = self.spec().overlay;
         let mut count = BTreeMap::new();
@@ -143,6 +150,10 @@ impl NodeNetwork {
 
     /// Routes the external connections of a task that migrated here through the nodes where they
     /// were opened, which still perform NAT for them.
+    ///
+    /// # Errors
+    /// Stops at the first route or conntrack entry that the kernel rejects. Earlier ones stay, and
+    /// the call can be repeated.
     pub async fn route_via_gateways(&self, flows: &[Flow]) -> Result<(), FlowError> {
         let own = self.spec().overlay.addr();
         let elsewhere: Vec<&Flow> = flows.iter().filter(|flow| flow.gateway != Some(own)).collect();

@@ -71,6 +71,10 @@ pub struct ForwardingTables {
 impl NodeNetwork {
     /// Forwards traffic for the task IP `address` to `node`, replacing any previous node.
     /// Idempotent, and restores missing FDB and neighbor entries.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects one of the three entries. [`Self::node_of`] reports the new node
+    /// once the tunnel's entry is in place, even if the other two are not.
     pub async fn set_endpoint(&self, address: Ipv4Addr, node: Ipv4Addr) -> Result<(), LinkError> {
         let mut endpoints = self.remote_endpoints.lock().await;
         // Add the tunnel's entry first, so that no frame enters the tunnel without a destination.
@@ -98,6 +102,10 @@ impl NodeNetwork {
     }
 
     /// Removes the FDB and neighbor entries of a task address on another node. Idempotent.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses to delete an entry. The address then stays in
+    /// [`Self::endpoints`], so that the removal can be repeated.
     pub async fn remove_endpoint(&self, address: Ipv4Addr) -> Result<(), LinkError> {
         let mut endpoints = self.remote_endpoints.lock().await;
         let mac = Mac::of(address);
@@ -154,6 +162,9 @@ impl NodeNetwork {
     }
 
     /// Reads the forwarding databases (FDBs) of the bridge and the VXLAN tunnel.
+    ///
+    /// # Errors
+    /// Returns [`LinkError::Request`] if the netlink dump fails. No partial tables are returned.
     pub async fn forwarding_tables(&self) -> Result<ForwardingTables, LinkError> {
         let entries = self
             .netlink

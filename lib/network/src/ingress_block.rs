@@ -21,6 +21,10 @@ use crate::node::NodeNetwork;
 impl NodeNetwork {
     /// Blocks all network traffic to and from a task instance. Packets for it are dropped unless
     /// they are buffered ([`crate::packet_buffer`]).
+    ///
+    /// # Errors
+    /// Returns [`LinkError::Missing`] if the instance has no veth pair, and [`LinkError::Request`]
+    /// if it can't be attached to `dray-void`.
     pub async fn block_ingress(&self, instance: &str) -> Result<(), LinkError> {
         let link = self.netlink.get(&host_end_name(instance)).await?;
         bridge::attach(&self.netlink, &link, self.links.void).await
@@ -28,6 +32,10 @@ impl NodeNetwork {
 
     /// Unblocks a task instance's network traffic, and makes the bridge forward frames for the
     /// task's IP `address` to the instance's veth.
+    ///
+    /// # Errors
+    /// Returns [`LinkError::Missing`] if the instance has no veth pair. After another error, it may
+    /// be unblocked without its forwarding entry, so repeat the call.
     pub async fn unblock_ingress(
         &self,
         instance: &str,

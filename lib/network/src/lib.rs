@@ -1,14 +1,16 @@
 //! A node's container network, in the network namespace the agent runs in.
 //!
 //! ```text
-//!            +--------------------- dray0 (bridge, node's overlay address) ---------------------+
-//!            |                         |                          |                              |
-//!     dv<hash> (instance)       dv<hash> (instance)        dray-vx (VXLAN)                 dray-hold
-//!            |                         |                          |                              |
-//!      eth0 in its netns         eth0 in its netns        other nodes' tunnels          dray-held: packet buffer
-//!                                                                                        for frozen instances
-//!     dray-void (bridge, always down): blocked host ends are its ports, so nothing reaches or leaves them
-//!     dray-ask (port of dray0): receives frames for addresses without a forwarding entry
+//!          +------------ dray0 (bridge, node's overlay address) -------------+
+//!          |                     |                     |                     |
+//! dv<hash> (instance)   dv<hash> (instance)     dray-vx (VXLAN)          dray-hold
+//!          |                     |                     |                     |
+//!  eth0 in its netns     eth0 in its netns   other nodes' tunnels   dray-held: packet buffer
+//!                                                                   for frozen instances
+//!
+//! dray-void (bridge, always down): blocked host ends are its ports, so nothing reaches or
+//!                                  leaves them
+//! dray-ask (port of dray0): receives frames for addresses without a forwarding entry
 //! ```
 //!
 //! MAC learning is disabled. Forwarding entries are programmed from the cluster state, so that no

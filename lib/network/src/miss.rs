@@ -8,7 +8,9 @@
 //! retry only after a second.
 //!
 //! ```text
-//!   instance --ARP request or packet--> dray0 --no entry--> dray-ask | dray-asked --> listener --> lookup --> add entry, reply
+//!   instance --ARP request or packet--> dray0 --no entry--> dray-ask | dray-asked
+//!                                                                          |
+//!                                     add entry, reply <-- lookup <-- listener
 //! ```
 //!
 //! Frames from the tunnel never arrive here. Otherwise two nodes with stale tables could bounce a
@@ -104,6 +106,10 @@ impl EndpointMiss {
 impl MissListener {
     /// Waits for the next Ethernet frame sent to an address that has no forwarding entry. Cancel
     /// safe.
+    ///
+    /// # Errors
+    /// Returns `Receive` if the packet socket can't be read. Frames that can't be parsed are
+    /// skipped.
     pub async fn next(&self) -> Result<EndpointMiss, MissError> {
         loop {
             let mut ready = self.socket.readable().await?;
@@ -122,6 +128,10 @@ impl MissListener {
 impl NodeNetwork {
     /// Starts listening for Ethernet frames sent to addresses that have no forwarding entry.
     /// Requires a tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if the node's namespace can't be entered or the packet socket can't be opened, which
+    /// requires `CAP_NET_RAW`.
     pub fn listen_for_misses(&self) -> Result<MissListener, MissError> {
         let socket = self
             .namespace()
@@ -131,6 +141,9 @@ impl NodeNetwork {
 
     /// Handles a captured frame once the forwarding entry for its destination exists: replies to
     /// the ARP request, or sends the packet through the VXLAN tunnel.
+    ///
+    /// # Errors
+    /// Returns `Send` if the kernel doesn't accept the frame. Its sender then has to retransmit.
     pub fn resolve_miss(&self, miss: &EndpointMiss) -> Result<(), MissError> {
         let sent = match ArpRequest::parse(&miss.frame) {
             Some(request) => self.sender.send(self.links.bridge, &self.arp_reply(&request)),
@@ -141,6 +154,10 @@ impl NodeNetwork {
 
     /// Triggers lookups of the nodes that host a process's TCP peers. A task that migrated here
     /// sends to its peers as soon as it runs, and its packets should not wait for the lookup.
+    ///
+    /// # Errors
+    /// Fails if the process exits while its connections are listed, or at the first ARP request
+    /// that can't be sent. The remaining peers are looked up on demand.
     pub fn prefetch_peers(&self, pid: i32) -> Result<(), MissError> {
         let peers = connected_peers(pid, Transport::Tcp)
             .map_err(|cause| MissError::Connections { pid, cause })?;

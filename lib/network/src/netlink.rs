@@ -95,6 +95,9 @@ pub struct VxlanSettings {
 impl Netlink {
     /// Opens a netlink connection in the calling thread's network namespace. Requires a tokio
     /// runtime.
+    ///
+    /// # Errors
+    /// Returns `Connect` if the socket can't be created, for example at the limit of open files.
     pub fn open() -> Result<Self, LinkError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Connect)?;
         tokio::spawn(connection);
@@ -102,6 +105,9 @@ impl Netlink {
     }
 
     /// Opens a netlink connection in the given network namespace. Requires a tokio runtime.
+    ///
+    /// # Errors
+    /// As for [`NetNs::run`] and [`Self::open`].
     pub fn open_in(namespace: &NetNs) -> Result<Self, LinkError> {
         let runtime = tokio::runtime::Handle::current();
         namespace.run(move || {
@@ -115,6 +121,10 @@ impl Netlink {
     }
 
     /// Looks up a network interface by name.
+    ///
+    /// # Errors
+    /// Returns `Request` if the kernel rejects the lookup, for example of an overlong name. A
+    /// missing interface is no error.
     pub async fn find(&self, name: &str) -> Result<Option<Link>, LinkError> {
         let mut responses = self.handle.link().get().match_name(name).execute();
         match responses.try_next().await {
@@ -124,7 +134,10 @@ impl Netlink {
         }
     }
 
-    /// Looks up a network interface by name, and fails if it doesn't exist.
+    /// Looks up a network interface by name, for callers that need it to exist.
+    ///
+    /// # Errors
+    /// Returns `Missing` if the interface doesn't exist, and otherwise fails like [`Self::find`].
     pub async fn get(&self, name: &str) -> Result<Link, LinkError> {
         self.find(name).await?.ok_or_else(|| LinkError::Missing { link: name.to_owned() })
     }
@@ -139,17 +152,28 @@ impl Netlink {
     }
 
     /// Lists all interfaces of the network namespace.
+    ///
+    /// # Errors
+    /// Returns `Request` if the netlink dump fails. No partial list is returned.
     pub async fn list(&self) -> Result<Vec<Link>, LinkError> {
         let links = self.dump(|handle| handle.link().get().execute().map_ok(decode_link)).await;
         links.map_err(LinkError::of("list", "network interfaces"))
     }
 
-    /// Creates a network interface. Fails if the name is already in use.
+    /// Creates the network interface that `message` describes. `name` is for the error message.
+    ///
+    /// # Errors
+    /// Fails if the name is already in use, or the kernel lacks this kind of interface or rejects
+    /// its settings.
     pub async fn create(&self, name: &str, message: LinkMessage) -> Result<(), LinkError> {
         self.handle.link().add(message).execute().await.map_err(LinkError::of("create", name))
     }
 
     /// Modifies a network interface. `operation` is the verb phrase for the error message.
+    ///
+    /// # Errors
+    /// Fails if the interface is gone or the kernel rejects a setting. Other settings in `message`
+    /// may have been applied.
     pub async fn change(
         &self,
         operation: &'static str,
@@ -160,6 +184,9 @@ impl Netlink {
     }
 
     /// Deletes a network interface. Returns whether it existed.
+    ///
+    /// # Errors
+    /// Fails without `CAP_NET_ADMIN`, or for an interface that can't be deleted, such as loopback.
     pub async fn delete(&self, name: &str) -> Result<bool, LinkError> {
         let Some(link) = self.find(name).await? else { return Ok(false) };
         match self.handle.link().del(link.index).execute().await {
@@ -170,16 +197,26 @@ impl Netlink {
     }
 
     /// Brings a network interface up.
+    ///
+    /// # Errors
+    /// Returns `Request` if the interface doesn't exist or can't start, for example a VXLAN device
+    /// whose UDP port is taken.
     pub async fn bring_up(&self, name: &str) -> Result<(), LinkError> {
         self.change("bring up", name, LinkUnspec::new_with_name(name).up().build()).await
     }
 
     /// IPv4 addresses of a network interface, each with its prefix.
+    ///
+    /// # Errors
+    /// Returns `Request` if the netlink dump fails. No partial list is returned.
     pub async fn addresses(&self, link: &Link) -> Result<Vec<Ipv4Net>, LinkError> {
         Ok(self.address_messages(link).await?.iter().filter_map(decode_address).collect())
     }
 
     /// Adds an IP address to a network interface. Succeeds if the interface already has it.
+    ///
+    /// # Errors
+    /// Returns `Request` if the interface is gone, or without `CAP_NET_ADMIN`.
     pub async fn add_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         let request =
             self.handle.address().add(link.index, address.addr().into(), address.prefix_len());
@@ -189,6 +226,10 @@ impl Netlink {
 
     /// Adds a default route via `gateway`, with a preferred source address. Succeeds if a default
     /// route already exists.
+    ///
+    /// # Errors
+    /// Returns `Request` if `gateway` is on no connected network, or `source` isn't a local
+    /// address.
     pub async fn add_default_route(
         &self,
         gateway: Ipv4Addr,
@@ -245,6 +286,9 @@ impl Netlink {
     }
 
     /// Removes an IP address from a network interface. Succeeds if the interface doesn't have it.
+    ///
+    /// # Errors
+    /// Returns `Request` if the addresses can't be listed, or the kernel refuses the removal.
     pub async fn drop_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         for message in self.address_messages(link).await? {
             if decode_address(&message) == Some(address) {
@@ -267,6 +311,9 @@ impl Netlink {
 }
 
 /// Adds an IP address to the loopback interface of a network namespace.
+///
+/// # Errors
+/// Fails if the namespace can't be entered, or without `CAP_NET_ADMIN` in it.
 pub async fn add_loopback_address(namespace: &NetNs, address: Ipv4Addr) -> Result<(), LinkError> {
     let inside = Netlink::open_in(namespace)?;
     let link = inside.get("lo").await?;

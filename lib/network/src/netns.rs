@@ -42,11 +42,18 @@ pub enum NetNsError {
 
 impl NetNs {
     /// Opens the calling thread's network namespace.
+    ///
+    /// # Errors
+    /// Returns `Open` if `/proc` isn't mounted, or at the limit of open files.
     pub fn current() -> Result<Self, NetNsError> {
         Self::open(Path::new(CURRENT))
     }
 
     /// Opens a network namespace file, such as a bind mount under `/run/netns`.
+    ///
+    /// # Errors
+    /// Returns `Open` if the file can't be opened. Whether it is a network namespace shows only
+    /// when it is entered.
     pub fn open(path: &Path) -> Result<Self, NetNsError> {
         let file =
             File::open(path).map_err(|cause| NetNsError::Open { path: path.to_owned(), cause })?;
@@ -54,6 +61,10 @@ impl NetNs {
     }
 
     /// Creates an empty network namespace.
+    ///
+    /// # Errors
+    /// Returns `Create` without `CAP_SYS_ADMIN` or at the limit `user.max_net_namespaces`, and
+    /// `Thread` if no thread can be spawned.
     pub fn create() -> Result<Self, NetNsError> {
         on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET).map_err(|e| NetNsError::Create(e.into()))?;
@@ -62,6 +73,9 @@ impl NetNs {
     }
 
     /// Duplicates the handle to the network namespace.
+    ///
+    /// # Errors
+    /// Returns `Join` at the limit of open files.
     pub fn try_clone(&self) -> Result<Self, NetNsError> {
         let fd = self.fd.try_clone().map_err(NetNsError::Join)?;
         Ok(Self { fd })
@@ -71,6 +85,10 @@ impl NetNs {
     ///
     /// Needs `CAP_SYS_ADMIN` in the user namespace that owns the network namespace; root of the
     /// parent user namespace has it.
+    ///
+    /// # Errors
+    /// Returns `Join` if setns(2) fails, and `Thread` if no thread can be spawned. `work` has not
+    /// run then.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, NetNsError> {
         if self.is_current() {
             return Ok(work());
@@ -82,7 +100,10 @@ impl NetNs {
     }
 
     fn is_current(&self) -> bool {
-        matches!((fstat(&self.fd), stat(CURRENT)), (Ok(own), Ok(current)) if own.st_ino == current.st_ino)
+        matches!(
+            (fstat(&self.fd), stat(CURRENT)),
+            (Ok(own), Ok(current)) if own.st_ino == current.st_ino
+        )
     }
 
     pub(crate) fn raw(&self) -> RawFd {

@@ -125,12 +125,19 @@ impl NodeNetwork {
     /// Sets up the node's bridges, VXLAN tunnel and packet capture ports in the calling thread's
     /// network namespace. Interfaces that are already correct are left untouched, so containers
     /// don't notice an agent restart.
+    ///
+    /// # Errors
+    /// Fails if the underlay address is on no interface with a large enough MTU, a route conflicts
+    /// with the cluster's ranges (checked only if `dray0` is new), or the kernel rejects a step.
     pub async fn ensure(spec: NodeSpec) -> Result<Self, NodeNetworkError> {
         let namespace = NetNs::current().map_err(LinkError::from)?;
         Self::ensure_in(namespace, spec).await
     }
 
     /// Like [`Self::ensure`], but in the given network namespace.
+    ///
+    /// # Errors
+    /// As for [`Self::ensure`], and if the namespace can't be entered.
     pub async fn ensure_in(namespace: NetNs, spec: NodeSpec) -> Result<Self, NodeNetworkError> {
         let netlink = Netlink::open_in(&namespace)?;
         if netlink.find(BRIDGE).await?.is_none() {
@@ -169,6 +176,10 @@ impl NodeNetwork {
 
     /// Undoes what other programs have done to Dray's interfaces and routing rules. Returns `false`
     /// if an interface had been deleted: the sockets and entries of this value are then useless.
+    ///
+    /// # Errors
+    /// Stops at the first route, rule or interface that can't be restored, which includes a deleted
+    /// WireGuard link. Earlier repairs stay.
     pub async fn repair(&self) -> Result<bool, LinkError> {
         if self.spec.is_encrypted {
             ensure_wireguard_route(&self.netlink, self.spec.port).await?;
@@ -245,6 +256,10 @@ async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), Nod
 }
 
 /// Returns the largest overlay MTU that a node with this underlay address supports, in bytes.
+///
+/// # Errors
+/// Returns `NoUnderlay` if no interface has the address, and `SmallUnderlay` if its MTU is too
+/// small for an encrypted overlay, whatever `is_encrypted` says.
 pub async fn overlay_mtu(underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeNetworkError> {
     max_overlay_mtu(&Netlink::open()?, underlay, is_encrypted).await
 }

@@ -9,9 +9,10 @@
 //! requests itself, since the MAC is derived from the IP address.
 //!
 //! ```text
-//!   source: buffer incoming ---> (freeze, block) -+-> committed: relay to the tunnel for a while, then forward there
-//!                                                 +-> aborted: unblock, then release to the instance
-//!   target: buffer outgoing ---> (restore) -------+-> committed: unblock, then release to the bridge
+//!   source: buffer incoming -> (freeze, block) -+-> committed: relay to the tunnel for a while,
+//!                                               |              then forward there
+//!                                               +-> aborted: unblock, then release to the instance
+//!   target: buffer outgoing -> (restore) ---------> committed: unblock, then release to the bridge
 //! ```
 //!
 //! If the agent dies, the buffered frames are lost and TCP retransmits them, which is slower but
@@ -105,6 +106,9 @@ pub enum PacketBufferError {
 impl NodeNetwork {
     /// Opens a buffer for a task's incoming packets without redirecting any traffic yet. Call this
     /// before the task is frozen.
+    ///
+    /// # Errors
+    /// Fails if the node's namespace can't be entered or the packet socket can't be opened.
     pub fn prepare_incoming(&self, address: Ipv4Addr) -> Result<IncomingBuffer, PacketBufferError> {
         let buffer =
             self.open_buffer(self.links.buffer_peer, Some(Mac::of(address)), address.to_string())?;
@@ -113,6 +117,10 @@ impl NodeNetwork {
 
     /// Redirects all Ethernet frames on this node that are addressed to a task into its packet
     /// buffer.
+    ///
+    /// # Errors
+    /// Returns `Link` if the kernel rejects the forwarding entry. Nothing is buffered then, but an
+    /// earlier relay for the address has been stopped.
     pub async fn start_buffering_incoming(
         &self,
         incoming: &IncomingBuffer,
@@ -123,6 +131,10 @@ impl NodeNetwork {
 
     /// Delivers the buffered packets to a task instance on this node. Unblock its network traffic
     /// first.
+    ///
+    /// # Errors
+    /// Fails if the instance has no veth pair or the buffer can't be read, which discards the
+    /// remaining frames. A frame that can't be sent only counts as lost.
     pub async fn release_to_instance(
         &self,
         incoming: IncomingBuffer,
@@ -136,6 +148,10 @@ impl NodeNetwork {
     /// new node. Other nodes learn of the migration slightly later, and what they send here
     /// meanwhile would be lost. Afterwards the kernel forwards the packets to wherever the task is
     /// by then. Stops immediately if the task migrates back.
+    ///
+    /// # Errors
+    /// Fails if a forwarding entry can't be updated or the buffer can't be read. The remaining
+    /// frames are discarded, and the task's MAC may still point at the buffer port.
     pub async fn relay_to_node(
         &self,
         incoming: IncomingBuffer,
@@ -182,6 +198,10 @@ impl NodeNetwork {
 
     /// Sends the buffered packets of a task that isn't on this node into the VXLAN tunnel, and
     /// resumes normal forwarding for it.
+    ///
+    /// # Errors
+    /// Fails if the forwarding entry can't be updated or the buffer can't be read, which discards
+    /// the remaining frames. A frame that can't be sent only counts as lost.
     pub async fn release_to_tunnel(
         &self,
         incoming: IncomingBuffer,
@@ -192,6 +212,10 @@ impl NodeNetwork {
 
     /// Starts buffering the packets that a task instance sends while its network traffic is
     /// blocked.
+    ///
+    /// # Errors
+    /// Returns `Link` if the instance has no veth pair, and `Open` if the packet socket can't be
+    /// opened.
     pub async fn buffer_outgoing(
         &self,
         instance: &str,
@@ -203,6 +227,10 @@ impl NodeNetwork {
 
     /// Sends a task's buffered outgoing packets. Unblock its network traffic first, so that replies
     /// can reach it.
+    ///
+    /// # Errors
+    /// Returns `Read` if the buffer can't be read, which discards the remaining frames. A frame
+    /// that can't be sent only counts as lost.
     pub fn release_outgoing(
         &self,
         outgoing: OutgoingBuffer,

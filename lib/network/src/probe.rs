@@ -29,6 +29,10 @@ const DNS_PORT: u16 = 53;
 
 impl NodeNetwork {
     /// Whether a host on the overlay answers a ping of the full MTU. Blocks for up to a second.
+    ///
+    /// # Errors
+    /// Fails if no raw socket can be opened (`CAP_NET_RAW`) or the request can't be sent, for
+    /// example without a route to `peer`. A missing reply is no error.
     pub fn ping(&self, peer: Ipv4Addr) -> io::Result<bool> {
         let open = || {
             socket_with(
@@ -62,6 +66,10 @@ impl NodeNetwork {
 
     /// Whether this machine has a route to a destination, but drops the tasks' packets to it.
     /// Blocks for a few milliseconds.
+    ///
+    /// # Errors
+    /// Fails if the probe packet can't be injected, or the firewall's record of arrived probes
+    /// can't be read.
     pub fn is_blocked(&self, destination: Ipv4Addr) -> io::Result<bool> {
         self.namespace()
             .run(|| {
@@ -95,6 +103,9 @@ impl NodeNetwork {
     }
 
     /// Returns a task instance whose interface is on no bridge, because somebody has deleted that.
+    ///
+    /// # Errors
+    /// As for [`crate::netlink::Netlink::list`].
     pub async fn unplugged_instance(&self) -> Result<Option<String>, LinkError> {
         let mut unplugged =
             self.netlink.list().await?.into_iter().filter(|link| link.controller.is_none());
@@ -102,6 +113,9 @@ impl NodeNetwork {
     }
 
     /// Lists the machine's addresses whose interfaces have a carrier.
+    ///
+    /// # Errors
+    /// Returns [`LinkError::Request`] if the interfaces or their addresses can't be listed.
     pub async fn connected_addresses(&self) -> Result<Vec<Ipv4Net>, LinkError> {
         let connected =
             uplinks(&self.netlink).await?.into_iter().filter(|(_, link)| link.has_carrier);

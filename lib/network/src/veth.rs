@@ -91,6 +91,10 @@ impl NodeNetwork {
     /// Connects the network namespace `container` to the node, sets its address, MAC and default
     /// route, and brings its interfaces up. A new veth pair starts with its traffic blocked; an
     /// existing one stays blocked or unblocked.
+    ///
+    /// # Errors
+    /// Returns `NameConflict` if another instance owns the interface name. After `Link`, the pair
+    /// may be partly configured, and the next call completes it.
     pub async fn ensure_veth(
         &self,
         spec: &VethSpec<'_>,
@@ -110,17 +114,26 @@ impl NodeNetwork {
     }
 
     /// Deletes a task instance's veth pair. Returns whether it existed.
+    ///
+    /// # Errors
+    /// As for [`Netlink::delete`].
     pub async fn delete_veth(&self, instance: &str) -> Result<bool, LinkError> {
         self.netlink.delete(&host_end_name(instance)).await
     }
 
     /// Deletes a veth pair by its host end, even if no task is recorded as its owner. Returns
     /// whether it existed.
+    ///
+    /// # Errors
+    /// As for [`Netlink::delete`].
     pub async fn delete_host_end(&self, end: &HostEnd) -> Result<bool, LinkError> {
         self.netlink.delete(&end.link).await
     }
 
     /// Lists all veth host ends on this node, so that the caller can find orphaned ones.
+    ///
+    /// # Errors
+    /// As for [`Netlink::list`].
     pub async fn host_ends(&self) -> Result<Vec<HostEnd>, LinkError> {
         let links = self.netlink.list().await?;
         let ours = links.into_iter().filter(|link| link.name.starts_with(HOST_END_PREFIX));

@@ -60,6 +60,10 @@ pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<T
 
 /// Creates or updates the VXLAN device to match `want`, attaches it to `bridge`, and returns its
 /// link.
+///
+/// # Errors
+/// Stops at the first step that the kernel rejects, for example if it lacks VXLAN or the UDP port
+/// is taken. A device with other settings may have been deleted by then.
 pub async fn ensure_tunnel(
     netlink: &Netlink,
     want: &TunnelSpec,

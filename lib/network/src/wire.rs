@@ -25,6 +25,9 @@ pub struct VirtualSwitch {
 
 impl VirtualSwitch {
     /// Creates the virtual switch (a Linux bridge) in `namespace`, unless it already exists.
+    ///
+    /// # Errors
+    /// Fails if the namespace can't be entered, or the kernel refuses to create a bridge in it.
     pub async fn ensure(namespace: &NetNs) -> Result<Self, LinkError> {
         let netlink = Netlink::open_in(namespace)?;
         if netlink.find(SWITCH).await?.is_none() {
@@ -36,12 +39,20 @@ impl VirtualSwitch {
 
     /// Assigns an IP address to the virtual switch itself, so that simulated machines can use its
     /// network namespace as a gateway.
+    ///
+    /// # Errors
+    /// Returns [`LinkError::Missing`] if the switch has been deleted, and otherwise fails like
+    /// [`Netlink::add_address`].
     pub async fn ensure_address(&self, address: Ipv4Net) -> Result<(), LinkError> {
         self.netlink.add_address(&self.netlink.get(SWITCH).await?, address).await
     }
 
     /// Connects a simulated machine to the virtual switch's port named `port` with a veth pair, and
     /// assigns `address` to the machine's end. An existing veth pair is kept.
+    ///
+    /// # Errors
+    /// Fails if the machine's namespace can't be entered, its `eth0` exists although `port`
+    /// doesn't, or the kernel rejects a step. Earlier steps stay.
     pub async fn ensure_cable(
         &self,
         port: &str,
@@ -63,6 +74,9 @@ impl VirtualSwitch {
 
     /// Partitions a simulated machine from the network as a broken switch would: its interface
     /// stays up, but its packets are dropped.
+    ///
+    /// # Errors
+    /// Returns [`LinkError::Missing`] if the switch has no such port.
     pub async fn cut(&self, port: &str) -> Result<(), LinkError> {
         let link = self.netlink.get(port).await?;
         self.netlink.change("disconnect", port, by_index(link.index).nocontroller().build()).await
@@ -70,11 +84,17 @@ impl VirtualSwitch {
 
     /// Reconnects a simulated machine to the virtual switch after a network partition by
     /// [`Self::cut`].
+    ///
+    /// # Errors
+    /// Returns [`LinkError::Missing`] if the switch's namespace has no interface named `port`.
     pub async fn join(&self, port: &str) -> Result<(), LinkError> {
         attach(&self.netlink, &self.netlink.get(port).await?, self.switch).await
     }
 
     /// Whether a simulated machine's veth exists and is attached to the virtual switch.
+    ///
+    /// # Errors
+    /// As for [`Netlink::find`].
     pub async fn is_connected(&self, port: &str) -> Result<bool, LinkError> {
         let link = self.netlink.find(port).await?;
         Ok(link.is_some_and(|link| link.controller == Some(self.switch)))

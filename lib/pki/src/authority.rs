@@ -66,16 +66,26 @@ pub enum AuthorityError {
 }
 
 impl ClusterKey {
+    /// Creates the key of a new cluster, with one CA.
+    ///
+    /// # Errors
+    /// Fails only if the system's random number generator does.
     pub fn generate() -> Result<ClusterKey, AuthorityError> {
         ClusterKey::parse(&new_authority(1)?)
     }
 
     /// Returns this cluster key with a new CA.
+    ///
+    /// # Errors
+    /// Fails only if the system's random number generator does.
     pub fn rotated(&self) -> Result<ClusterKey, AuthorityError> {
         ClusterKey::parse(&(self.text() + &new_authority(self.number() + 1)?))
     }
 
     /// Loads the key from `file`, which is created if it doesn't exist.
+    ///
+    /// # Errors
+    /// Fails like [`ClusterKey::save`] and [`ClusterKey::load`]. A malformed file isn't replaced.
     pub fn ensure(file: &Path) -> Result<ClusterKey, AuthorityError> {
         if !file.exists() {
             ClusterKey::generate()?.save(file)?;
@@ -83,6 +93,10 @@ impl ClusterKey {
         ClusterKey::load(file)
     }
 
+    /// Reads a file that [`ClusterKey::save`] has written.
+    ///
+    /// # Errors
+    /// [`CredentialsError::Read`] if the file is missing, unreadable or not a cluster key.
     pub fn load(file: &Path) -> Result<ClusterKey, AuthorityError> {
         let text = fs::read_to_string(file);
         let key = text.and_then(|text| ClusterKey::parse(&text).map_err(io::Error::other));
@@ -90,10 +104,18 @@ impl ClusterKey {
     }
 
     /// Replaces `file` atomically, for its owner only.
+    ///
+    /// # Errors
+    /// [`CredentialsError::Write`] if the file or its directory can't be written or synced.
     pub fn save(&self, file: &Path) -> Result<(), AuthorityError> {
         Ok(write_private(file, &self.text())?)
     }
 
+    /// Parses the output of [`ClusterKey::text`], and cross-signs the newest CA.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Malformed`] unless `text` is one or more pairs of a certificate and its
+    /// private key, as PEM.
     pub fn parse(text: &str) -> Result<ClusterKey, AuthorityError> {
         let blocks = pem::parse_many(text).map_err(|_| AuthorityError::Malformed)?;
         let mut earlier = blocks.chunks(2).map(Authority::parse).collect::<Result<Vec<_>, _>>()?;
@@ -149,6 +171,9 @@ impl ClusterKey {
 
     /// Returns a certificate from the newest CA, followed by that CA's cross-signed certificates,
     /// as PEM.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Certificate`] if the subject's name isn't ASCII, or if signing fails.
     pub fn issue(
         &self,
         subject: &CertificateSubject,
@@ -165,6 +190,9 @@ impl ClusterKey {
     }
 
     /// Issues a certificate for a new private key.
+    ///
+    /// # Errors
+    /// Fails like [`PrivateKey::generate`] and [`ClusterKey::issue`].
     pub fn credentials(&self, subject: &CertificateSubject) -> Result<Credentials, AuthorityError> {
         let key = PrivateKey::generate()?;
         Ok(Credentials::new(self.root(), &self.issue(subject, &key.public())?, &key.text())?)
@@ -232,11 +260,19 @@ impl CertificateSubject {
 }
 
 impl PrivateKey {
+    /// Creates a random ECDSA P-256 key.
+    ///
+    /// # Errors
+    /// Fails only if the system's random number generator does.
     pub fn generate() -> Result<PrivateKey, AuthorityError> {
         Ok(PrivateKey(KeyPair::generate()?))
     }
 
     /// Loads the key from `file`, which is created if it doesn't exist.
+    ///
+    /// # Errors
+    /// Fails if the file can't be created or read, or isn't a private key as PEM. A malformed file
+    /// isn't replaced.
     pub fn ensure(file: &Path) -> Result<PrivateKey, AuthorityError> {
         if !file.exists() {
             write_private(file, &PrivateKey::generate()?.text())?;
@@ -257,6 +293,9 @@ impl PrivateKey {
     }
 
     /// Returns a certificate signing request as PEM, which proves that its sender has this key.
+    ///
+    /// # Errors
+    /// Fails if signing does, which needs the system's random number generator.
     pub fn request(&self) -> Result<String, AuthorityError> {
         Ok(CertificateParams::default().serialize_request(&self.0)?.pem()?)
     }
@@ -264,6 +303,9 @@ impl PrivateKey {
 
 /// Returns the key that has signed a certificate signing request. The rest of the request is
 /// ignored.
+///
+/// # Errors
+/// Fails if the request is malformed, its signature is wrong, or its key isn't ECDSA P-256.
 pub fn requested_key(request: &str) -> Result<PublicKey, AuthorityError> {
     let key = CertificateSigningRequestParams::from_pem(request)?.public_key;
     if *key.algorithm() != PKCS_ECDSA_P256_SHA256 {

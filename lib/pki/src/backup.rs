@@ -1,7 +1,9 @@
 //! The file format of a backup of the cluster's state.
 //!
 //! ```text
-//! dray-backup 1\n  header as JSON\n  nonce (12 bytes)  contents, encrypted with AES-256-GCM  tag (16 bytes)
+//! dray-backup 1\n
+//! header as JSON\n
+//! nonce (12 bytes)  contents, encrypted with AES-256-GCM  tag (16 bytes)
 //! ```
 //!
 //! The first two lines are readable without the key, and are authenticated with the contents.

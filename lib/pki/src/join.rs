@@ -26,6 +26,9 @@ pub struct MalformedToken;
 
 impl JoinToken {
     /// `root` is the CA's certificate as PEM.
+    ///
+    /// # Errors
+    /// [`CredentialsError::Pem`] if `root` has no certificate or is malformed PEM.
     pub fn new(
         cluster_id: String,
         schedulers: Vec<String>,
@@ -58,6 +61,9 @@ impl JoinToken {
     }
 
     /// Returns credentials that trust only the token's cluster.
+    ///
+    /// # Errors
+    /// Fails if the token's CA certificate is malformed.
     pub fn credentials(&self) -> Result<Credentials, CredentialsError> {
         Credentials::anonymous(&certificate_pem(&self.0.root))
     }

@@ -85,7 +85,10 @@ pub enum PeerError {
 }
 
 impl Peer {
-    /// Identifies the sender of a request. Fails like [`Certificate::of_request`].
+    /// Identifies the sender of a request.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED` without a client certificate, like [`Certificate::of_request`].
     pub fn of_request<T>(request: &tonic::Request<T>) -> Result<Peer, tonic::Status> {
         Ok(Certificate::of_request(request)?.peer.clone())
     }

@@ -73,13 +73,19 @@ impl Error {
         }
 
         if !fields.is_empty() {
-            details.push(
-                json!({ "@type": "type.googleapis.com/google.rpc.BadRequest", "fieldViolations": fields }),
-            );
+            details.push(json!({
+                "@type": "type.googleapis.com/google.rpc.BadRequest",
+                "fieldViolations": fields,
+            }));
         }
 
         let name = translate(status.code()).1;
-        let error = json!({ "code": http.as_u16(), "status": name, "message": message, "details": details });
+        let error = json!({
+            "code": http.as_u16(),
+            "status": name,
+            "message": message,
+            "details": details,
+        });
         let header =
             (http == StatusCode::UNAUTHORIZED).then(|| (header::WWW_AUTHENTICATE, "Bearer".into()));
         Error { http, header, json: json!({ "error": error }).to_string() }

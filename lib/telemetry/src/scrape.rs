@@ -156,7 +156,14 @@ macro_rules! values {
         }
     )+};
 }
-values!(bool: f64::from, u32: f64::from, f32: f64::from, f64: f64::from, u64: |n| n as f64, usize: |n| n as f64);
+values!(
+    bool: f64::from,
+    u32: f64::from,
+    f32: f64::from,
+    f64: f64::from,
+    u64: |n| n as f64,
+    usize: |n| n as f64
+);
 
 impl<V: Value> Value for Option<V> {
     fn sample(self) -> Option<f64> {

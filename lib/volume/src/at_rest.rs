@@ -25,6 +25,9 @@ pub struct ImageAtRest {
 
 impl ImageAtRest {
     /// Opens an image, which must stay unmodified from now on.
+    ///
+    /// # Errors
+    /// Returns `Failed` if the image is missing or can't be opened for reading.
     pub fn open(path: &Path) -> Result<Self, SendError> {
         let modified = modified(path)?;
         let (image, size_bytes) = open(path)?;
@@ -38,6 +41,10 @@ impl ImageAtRest {
     }
 
     /// Skips the blocks that a replica has, like [`crate::BlockSender::resync`] without a link.
+    ///
+    /// # Errors
+    /// Fails if the baseline is invalid or truncated, or the image can't be read. The set of blocks
+    /// to send is then unchanged.
     pub fn resync(&mut self, baseline: &mut impl Read) -> Result<(), SendError> {
         let (_, baseline) = BaselineReader::start(baseline, &self.path)?;
         self.dirty = baseline.compare(&self.image, self.size_bytes, |_| ())?;
@@ -62,7 +69,10 @@ impl ImageAtRest {
         out.finish(true).map_err(SendError::Send)
     }
 
-    /// Fails if the image has been modified since it was opened.
+    /// Checks that the image hasn't been modified since it was opened.
+    ///
+    /// # Errors
+    /// Returns `Modified` if the modification time has changed, and `Failed` if the image is gone.
     pub fn check_unmodified(&self) -> Result<(), SendError> {
         if modified(&self.path)? != self.modified {
             return Err(SendError::Modified { image: self.path.clone() });

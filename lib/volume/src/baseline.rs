@@ -2,8 +2,8 @@
 //! `u64`s.
 //!
 //! ```text
-//! the sender's link, { start, end }...,                          0, 0    the blocks that have diverged
-//! a new link,  seed, { start, end, one checksum per block }...,  0, 0    all blocks that have data
+//! the blocks that have diverged:  the sender's link, { start, end }..., 0, 0
+//! all blocks that have data:      a new link, seed, { start, end, a checksum per block }..., 0, 0
 //! ```
 //!
 //! Checksums are compared as they arrive, so both nodes read their disks at the same time.

@@ -158,7 +158,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn matches_btreeset_model(changes in prop::collection::vec((any::<bool>(), 0..300_u64, 0..200_u64), 0..20)) {
+        fn matches_btreeset_model(
+            changes in prop::collection::vec((any::<bool>(), 0..300_u64, 0..200_u64), 0..20),
+        ) {
             let (mut blocks, mut model) = (BlockSet::default(), BTreeSet::new());
             for (adds, start, length) in changes {
                 let bytes = start * BLOCK_BYTES..(start + length) * BLOCK_BYTES;
@@ -172,8 +174,10 @@ mod tests {
             }
             let mut merged = BlockSet::default();
             merged.merge(&BlockSet::from_bytes(&blocks.to_bytes()));
-            let found: Vec<u64> =
-                runs(&merged).into_iter().flat_map(|run| run.start / BLOCK_BYTES..run.end / BLOCK_BYTES).collect();
+            let found: Vec<u64> = runs(&merged)
+                .into_iter()
+                .flat_map(|run| run.start / BLOCK_BYTES..run.end / BLOCK_BYTES)
+                .collect();
             prop_assert_eq!(found, model.into_iter().collect::<Vec<_>>());
         }
     }

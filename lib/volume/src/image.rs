@@ -24,8 +24,8 @@ pub const SIZE_BYTES_MIN: u64 = 16 << 20;
 
 /// The ext4 features of a volume. They are listed explicitly because volumes migrate between nodes
 /// with different mke2fs defaults and different kernel support.
-const FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,sparse_super,\
-     large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
+const FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,\
+     flex_bg,sparse_super,large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
 
 /// An error while creating a volume.
 #[derive(Debug, Error)]
@@ -117,6 +117,9 @@ pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
 
 /// Checks that an untrusted disk image has an ext4 superblock without multi-mount protection. This
 /// doesn't validate the file system; only `e2fsck` does.
+///
+/// # Errors
+/// Fails if the image can't be opened or read. A file that is too short is no error.
 pub fn is_volume(image: &Path) -> Result<bool, VolumeIoError> {
     // The superblock starts at byte 1024, with the magic number at 0x38 and the incompatible
     // features at 0x60 (Linux: Documentation/filesystems/ext4/super.rst). With feature 0x100 (MMP),
@@ -133,6 +136,10 @@ pub fn is_volume(image: &Path) -> Result<bool, VolumeIoError> {
 }
 
 /// Reads a volume's usage from its superblock, as of the last unmount or freeze.
+///
+/// # Errors
+/// Fails if the image can't be read or is too short for a superblock. The contents aren't
+/// validated.
 pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
     // The offsets are those of `s_inodes_count`, `s_blocks_count`, `s_free_blocks_count`,
     // `s_free_inodes_count` and `s_overhead_clusters` (Linux:
@@ -328,6 +335,10 @@ fn make_root_writable(image: &Path) -> Result<(), CreateError> {
 }
 
 /// Syncs the parent directory of `path`, which makes the file's creation or rename durable.
+///
+/// # Errors
+/// Fails if the directory can't be opened or fsync(2) fails. The change may then be lost in a
+/// crash.
 pub fn sync_parent(path: &Path) -> Result<(), VolumeIoError> {
     let parent =
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));

@@ -25,8 +25,8 @@ use crate::sys;
 use crate::template::ImageTemplate;
 
 /// Without backup superblocks and `flex_bg`, mke2fs writes only the first and the last block group.
-const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,sparse_super,sparse_super2,\
-     large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
+const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,sparse_super,\
+     sparse_super2,large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
 
 /// With one `hash_seed` on all nodes, a directory lists its entries in the same order everywhere,
 /// and a position in it stays valid.
@@ -148,17 +148,28 @@ impl LayerDisk {
     }
 
     /// Unmounts the layer in all mount namespaces. Containers that use it keep it.
+    ///
+    /// # Errors
+    /// Fails if umount(2) is refused or the mount point can't be removed. A layer that is in use or
+    /// isn't mounted is no error.
     pub fn unmount(&self) -> Result<(), VolumeIoError> {
         let files = self.files();
         remove_mount(&files).map_err(failed("unmount", &files))
     }
 
     /// Makes new files get the lowest free inode number from `inode` upward.
+    ///
+    /// # Errors
+    /// Fails if the layer isn't mounted, or its `inode_goal` in sysfs can't be written.
     pub fn number_from(&self, inode: u64) -> Result<(), MountError> {
         self.set("inode_goal", inode)
     }
 
     /// Makes writes fail with `ENOSPC` once the layer holds `limit_bytes`.
+    ///
+    /// # Errors
+    /// Fails if the layer isn't mounted, or its `reserved_clusters` in sysfs can't be written. The
+    /// previous limit then stays.
     pub fn limit(&self, limit_bytes: u64) -> Result<(), MountError> {
         let sizes = statvfs(self.files()).map_err(failed("query the size of", &self.dir))?;
         let excess =
@@ -167,12 +178,18 @@ impl LayerDisk {
     }
 
     /// Returns the space that the layer's files take, including deleted ones that are still open.
+    ///
+    /// # Errors
+    /// Fails if the layer isn't mounted or its disk image is gone.
     pub fn used_bytes(&self) -> Result<u64, MountError> {
         Ok(usage(&self.image(), &self.files())?.used_bytes)
     }
 
     /// Estimates how much of the node's disk the layer's files will take once they are written
     /// back.
+    ///
+    /// # Errors
+    /// Fails if the layer isn't mounted or its disk image is gone.
     pub fn unwritten_bytes(&self) -> Result<u64, MountError> {
         let usage = usage(&self.image(), &self.files())?;
         Ok(usage.used_bytes.saturating_sub(usage.disk_bytes))
@@ -189,6 +206,9 @@ impl LayerDisk {
     }
 
     /// Gives the space of deleted files back to the node's disk, if there is much of it.
+    ///
+    /// # Errors
+    /// Fails if the layer isn't mounted, its disk image is gone, or the kernel rejects `FITRIM`.
     pub fn trim(&self) -> Result<(), MountError> {
         let usage = usage(&self.image(), &self.files())?;
         if usage.disk_bytes > usage.used_bytes + PREALLOCATED_BYTES_MAX {
@@ -199,6 +219,9 @@ impl LayerDisk {
     }
 
     /// Whether ext4 has given up on the layer, because the node's disk was full or has failed.
+    ///
+    /// # Errors
+    /// As for [`has_errors`].
     pub fn has_failed(&self) -> Result<bool, MountError> {
         has_errors(&self.files())
     }
@@ -290,6 +313,10 @@ impl LayerDisk {
 }
 
 /// Whether the ext4 at a mount point has had an error, after which it takes no writes.
+///
+/// # Errors
+/// Returns `NotMounted` unless a loop device is mounted there, and `Failed` if the directory or
+/// ext4's error counter in sysfs can't be read.
 pub fn has_errors(mount_point: &Path) -> Result<bool, MountError> {
     let (_, device) = open_volume(mount_point)?;
     let counter = ext4_settings(device)

@@ -13,8 +13,14 @@
 //! the replica holds the last one.
 //!
 //! ```text
-//! sender:  link ------------> resync -> { send_while, ... -> freeze -> send_final -----------> confirm } ...
-//! replica:      start_resync         -> { receive, ...                 receive    -> commit            } ...
+//! sender                 replica
+//! link ----------------> start_resync
+//! resync <-------------- (baseline)
+//! for each snapshot:
+//!   send_while, ... ---> receive, ...
+//!   freeze
+//!   send_final --------> receive
+//!   confirm <----------- commit
 //! ```
 //!
 //! A migration sends one such snapshot of a frozen container, and swaps the roles

@@ -129,6 +129,10 @@ impl LoopDevice {
     }
 
     /// Finds the loop device backed by `image`, if any.
+    ///
+    /// # Errors
+    /// Fails if `image` doesn't exist, or the loop devices can't be listed, opened or queried.
+    /// Devices whose own backing file is unreachable are skipped.
     pub fn find(image: &Path) -> Result<Option<Self>, VolumeIoError> {
         let wanted = fs::metadata(image).map_err(failed("stat", image))?;
         for index in device_indexes()?.into_iter().filter(|index| Self::is_taken(*index)) {

@@ -201,6 +201,10 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
 
 /// Returns the usage of the volume mounted at `dir`, and the disk space that its image file
 /// occupies.
+///
+/// # Errors
+/// Returns `NotMounted` if no volume is mounted at `dir`, and `Failed` if `dir` or `image` is
+/// missing.
 pub fn usage(image: &Path, dir: &Path) -> Result<FilesystemUsage, MountError> {
     let (volume, _) = open_volume(dir)?;
     let sizes = fstatvfs(&volume).map_err(failed("query the usage of", dir))?;
@@ -216,6 +220,10 @@ pub fn usage(image: &Path, dir: &Path) -> Result<FilesystemUsage, MountError> {
 }
 
 /// Flushes all writes to the volume mounted at `dir` to disk.
+///
+/// # Errors
+/// Fails if no volume is mounted at `dir`, or syncfs(2) reports a failed write, for example because
+/// the node's disk is full.
 pub fn sync(dir: &Path) -> Result<(), MountError> {
     let (volume, _) = open_volume(dir)?;
     Ok(syncfs(&volume).map_err(failed("sync the volume at", dir))?)
@@ -247,6 +255,10 @@ pub fn freeze(dir: &Path) -> Result<VolumeFreezeGuard, MountError> {
 
 /// Thaws the volume mounted at `dir`, even if a `VolumeFreezeGuard` for it still exists. Does
 /// nothing if it isn't frozen.
+///
+/// # Errors
+/// Fails if no volume is mounted at `dir`, or the kernel rejects `FITHAW`. Existing guards count as
+/// released even then.
 pub fn thaw(dir: &Path) -> Result<(), MountError> {
     lock(&holders_of(dir)).thaw(dir)
 }

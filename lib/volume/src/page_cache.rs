@@ -30,6 +30,9 @@ pub type CachedFiles = BTreeMap<String, Vec<Range<u64>>>;
 
 /// Lists the cached parts of the files in the volume at `dir`, while `should_continue` returns
 /// true.
+///
+/// # Errors
+/// Fails only if no volume can be opened at `dir`. Files that can't be examined are skipped.
 pub fn list_cached(
     dir: &Path,
     should_continue: &dyn Fn() -> bool,
@@ -65,6 +68,10 @@ pub fn list_cached(
 
 /// Reads parts of the files in the volume at `dir`, while `may_read` allows a further number of
 /// bytes.
+///
+/// # Errors
+/// Fails only if the volume at `dir` or `/dev/null` can't be opened. Files that can't be read are
+/// skipped.
 pub fn read_into_cache(
     dir: &Path,
     files: &CachedFiles,

@@ -122,6 +122,10 @@ impl LocalReplica {
     }
 
     /// Treats the image as a mere base for the next snapshot, which then needs no undo log.
+    ///
+    /// # Errors
+    /// Fails if an incomplete snapshot can't be undone, or the image can't be renamed or reopened.
+    /// Call [`Self::start_resync`] before any further use.
     pub fn forget_snapshot(&mut self) -> Result<(), VolumeReplicaError> {
         if self.has_snapshot {
             self.reset()?;
@@ -136,6 +140,10 @@ impl LocalReplica {
     /// [`BlockSender::link`].
     ///
     /// Call this before each sender's first round, and after any error.
+    ///
+    /// # Errors
+    /// Fails if the undo fails, the image can't be read, or writing to `out` fails. The replica
+    /// then accepts no rounds until a later call succeeds.
     pub fn start_resync(
         &mut self,
         link: Option<LinkId>,
@@ -224,6 +232,10 @@ impl LocalReplica {
     }
 
     /// Starts tracking `device`, from which this replica will be mounted at `dir`.
+    ///
+    /// # Errors
+    /// Returns `Track` if the kernel can't trace the device's writes, and `Failed` if the image
+    /// can't be opened or the device can't be queried.
     pub fn prepare_sender(
         &self,
         device: &LoopDevice,
@@ -233,6 +245,10 @@ impl LocalReplica {
     }
 
     /// Passes the link to the result of [`Self::prepare_sender`], between the commit and the mount.
+    ///
+    /// # Errors
+    /// Fails if the image's size can't be read. The link is then lost, so the next resync compares
+    /// checksums.
     pub fn promote(&self, sender: &mut BlockSender) -> Result<(), SendError> {
         sender.inherit(self.link.lock().id.take())
     }

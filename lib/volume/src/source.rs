@@ -314,6 +314,9 @@ impl BlockSender {
 
     /// Whether the volume's disk image is still exactly what [`BlockSender::send_final`] sent,
     /// including free blocks, judging by the loop device's I/O counters alone.
+    ///
+    /// # Errors
+    /// Returns `Track` if the loop device's I/O counters can't be read.
     pub fn is_unchanged(&self) -> Result<bool, SendError> {
         let now = self.tracker.counters()?;
         Ok(now.is_idle && now.sectors == self.collected_at)
@@ -321,6 +324,9 @@ impl BlockSender {
 
     /// For fault injection: forgets the volume writes that haven't been sent yet, in a way that the
     /// check against the device's I/O counters doesn't detect.
+    ///
+    /// # Errors
+    /// As for [`BlockSender::pending`].
     pub fn lose_pending_writes(&mut self) -> Result<(), SendError> {
         self.pending()?;
         self.dirty = BlockSet::default();

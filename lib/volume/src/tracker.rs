@@ -2,7 +2,7 @@
 //! device's I/O counters to detect missed writes.
 //!
 //! ```text
-//! request completes -> trace record -> device counter -> the writer is woken        (the kernel's order)
+//! request completes -> trace record -> device counter -> the writer is woken  (the kernel's order)
 //!                           |                |
 //!                           '--> blocks, and sectors tracked  ==?  sectors counted
 //! ```

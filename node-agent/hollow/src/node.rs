@@ -87,12 +87,18 @@ async fn run_session(
             _ = beats.tick() => {
                 sequence += 1;
                 let generation = assignment.generation;
-                send(ToScheduler::Heartbeat(wire::Heartbeat { sequence, generation, is_unanswered: false })).await?;
+                send(ToScheduler::Heartbeat(wire::Heartbeat {
+                    sequence,
+                    generation,
+                    is_unanswered: false,
+                }))
+                .await?;
             }
             received = receiver.message() => {
                 match received?.and_then(|received| received.message) {
                     Some(FromScheduler::Full(full)) => assignment = full.try_into()?,
-                    Some(FromScheduler::Diff(diff)) => assignment.apply(AssignmentDiff::try_from(diff)?)?,
+                    Some(FromScheduler::Diff(diff)) =>
+                        assignment.apply(AssignmentDiff::try_from(diff)?)?,
                     Some(_) => continue,
                     None => return Ok(()),
                 }

@@ -37,6 +37,9 @@ impl Digest {
     }
 
     /// Reads `from` to the end and returns the digest and size of its content.
+    ///
+    /// # Errors
+    /// Returns the first error of `from`, without retrying on `Interrupted`.
     pub fn of_reader(from: &mut impl Read) -> io::Result<(Self, u64)> {
         let mut hasher = Hasher::default();
         let mut buffer = vec![0; READ_BUFFER_BYTES];

@@ -29,6 +29,10 @@ impl ImageStore {
     /// Writes a container image as an OCI layout tar archive that also contains the `manifest.json`
     /// of `docker save`. A Docker-format manifest is converted to OCI, because podman and skopeo
     /// reject it in a layout. The conversion changes its digest.
+    ///
+    /// # Errors
+    /// Fails if the store can't be locked, a blob can't be read, or `writer` fails. `writer` may
+    /// have received part of the archive by then.
     pub fn save(
         &self,
         image: &Image,

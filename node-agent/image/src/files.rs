@@ -82,6 +82,9 @@ impl<'a> ImageFiles<'a> {
     }
 
     /// Returns the first `bytes` bytes of a regular file, or nothing for any other path.
+    ///
+    /// # Errors
+    /// Fails only if reading an opened file fails. A file that can't be opened counts as empty.
     pub fn head(&self, path: &Path, bytes: u64) -> io::Result<Vec<u8>> {
         let mut head = Vec::new();
         self.open(path).map(|file| file.take(bytes).read_to_end(&mut head)).transpose()?;
@@ -89,6 +92,9 @@ impl<'a> ImageFiles<'a> {
     }
 
     /// Returns the UIDs and GIDs above 65535 that own a file in any layer of the container image.
+    ///
+    /// # Errors
+    /// Fails if a layer has no cached list of owners and its directories can't be scanned.
     pub fn high_owners(&self) -> io::Result<BTreeSet<u32>> {
         let of_layers: io::Result<Vec<_>> =
             self.layers.iter().map(|layer| high_owners(layer)).collect();
@@ -137,6 +143,9 @@ pub(crate) fn is_marked(path: &Path, attribute: &str) -> bool {
 }
 
 /// Returns a checksum of the names and inode numbers in a mounted layer.
+///
+/// # Errors
+/// Fails with `ENODATA` if `layer` has no recorded checksum, as when it isn't mounted.
 pub fn inode_checksum(layer: &Path) -> io::Result<u64> {
     let mut value = [0; 8];
     lgetxattr(layer, INODES, &mut value[..])?;

@@ -39,7 +39,11 @@ pub enum GcError {
         cause: ImageError,
     },
     /// Some unused image blobs or layers could not be removed. All others were.
-    #[error("failed to remove {} unused blobs or layers, starting with {}", failures.len(), failures[0].0.display())]
+    #[error(
+        "failed to remove {} unused blobs or layers, starting with {}",
+        failures.len(),
+        failures[0].0.display()
+    )]
     Remove {
         /// Each path that could not be removed, with its error. Never empty.
         failures: Vec<(PathBuf, io::Error)>,
@@ -54,8 +58,11 @@ struct LiveSet {
 }
 
 impl ImageStore {
-    /// Removes the blobs and layers that no named container image references. Fails with
-    /// [`GcError::Busy`] instead of waiting if the image store is in use.
+    /// Removes the blobs and layers that no named container image references.
+    ///
+    /// # Errors
+    /// Fails with [`GcError::Busy`] instead of waiting if the image store is in use. Nothing is
+    /// removed if a named image is unreadable. After `Remove`, all other garbage is gone.
     pub fn collect_garbage(&self) -> Result<GcSummary, GcError> {
         let path = self.lock_path();
         let lock =

@@ -96,6 +96,10 @@ pub enum ImageError {
 
 impl ImageStore {
     /// Loads a container image by its manifest digest, as returned by [`list`](Self::list).
+    ///
+    /// # Errors
+    /// `Read` if the store lacks the manifest or config, `Platform` if an index has no image for
+    /// this node, and another variant if a document is invalid. Layer blobs aren't checked.
     pub fn image(&self, manifest: &Digest) -> Result<Image, ImageError> {
         Image::read(manifest, |blob| fs::read(self.blob_path(blob)))
     }

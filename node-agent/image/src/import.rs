@@ -63,6 +63,10 @@ struct Candidate {
 impl ImageStore {
     /// Imports the images in an OCI layout or `docker save` archive, which may be uncompressed,
     /// gzip or zstd. Returns one entry per image name.
+    ///
+    /// # Errors
+    /// Fails if the archive is invalid or too large, has no image with the wanted name and
+    /// architecture, or can't be stored. No image name is added then.
     pub fn import(
         &self,
         reader: impl Read,
@@ -83,6 +87,10 @@ impl ImageStore {
     }
 
     /// Creates a single-layer container image from a tar of a root file system.
+    ///
+    /// # Errors
+    /// `Archive` if the tar can't be read or staged, or exceeds `options.max_bytes`. Other variants
+    /// mean that the image couldn't be stored.
     pub fn import_rootfs(
         &self,
         reader: impl Read,

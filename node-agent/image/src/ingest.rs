@@ -61,6 +61,10 @@ pub enum IngestError {
 
 impl ImageStore {
     /// Starts writing a container image to the image store.
+    ///
+    /// # Errors
+    /// Fails if the store's lock file can't be opened or locked. A running garbage collection only
+    /// delays the call.
     pub fn start_ingest(&self) -> Result<ImageIngest, StoreError> {
         let lock =
             self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
@@ -76,6 +80,10 @@ impl ImageDocuments {
 
     /// Parses the container image with the given digest from the collected manifest, config and
     /// index.
+    ///
+    /// # Errors
+    /// `Read` if a needed document hasn't been added, `Platform` if an index has no image for this
+    /// node, and another variant if a document is invalid.
     pub fn image(&self, digest: &Digest) -> Result<Image, ImageError> {
         Image::read(digest, |digest| {
             self.0.get(digest).cloned().ok_or(io::ErrorKind::NotFound.into())
@@ -91,6 +99,9 @@ impl ImageIngest {
 
     /// Waits until no one else is fetching `blob`, then takes the lock for fetching it. Returns
     /// `None` if the image store has the blob by then.
+    ///
+    /// # Errors
+    /// Fails if the blob's lock file in `tmp/` can't be created or locked.
     pub fn claim(&self, blob: &Blob) -> io::Result<Option<BlobClaim>> {
         let path = self.store.tmp_dir().join(format!("{}.claim", blob.digest.hex()));
         let lock = durable::lock_exclusive(&path)?;
@@ -98,6 +109,10 @@ impl ImageIngest {
     }
 
     /// Verifies a blob's digest and size, and adds it to the container image store.
+    ///
+    /// # Errors
+    /// `Mismatch` if the chunks have another digest or size, and `Write` if writing fails or free
+    /// space is below the disk reserve. No partial blob remains.
     pub fn add_blob(
         &self,
         blob: &Blob,
@@ -128,6 +143,10 @@ impl ImageIngest {
     }
 
     /// Verifies and stores a layer's blob, unpacking it concurrently as the chunks arrive.
+    ///
+    /// # Errors
+    /// Fails as [`Self::add_blob`] does, or with `Unpack` if the blob is intact but can't be
+    /// unpacked. In that case the blob stays in the store.
     pub fn add_layer<C>(
         &self,
         layer: &Layer,
@@ -161,6 +180,10 @@ impl ImageIngest {
     }
 
     /// Stores an image's manifest, config and index as blobs.
+    ///
+    /// # Errors
+    /// `Write` if writing fails or free space is below the disk reserve. The documents stored so
+    /// far remain until garbage collection.
     pub fn add_documents(&self, documents: &ImageDocuments) -> Result<(), IngestError> {
         for (digest, bytes) in &documents.0 {
             let blob = Blob { digest: digest.clone(), size: bytes.len() as u64 };
@@ -171,8 +194,11 @@ impl ImageIngest {
         Ok(())
     }
 
-    /// Makes the container image visible in the image store under `reference`. Fails if any of its
-    /// blobs is missing.
+    /// Makes the container image visible in the image store under `reference`.
+    ///
+    /// # Errors
+    /// Fails if any of the image's blobs is missing, or if syncing the blobs' directory or updating
+    /// `references.json` fails.
     pub fn finish(&self, reference: &ImageReference, image: &Image) -> Result<(), StoreError> {
         if let Some(blob) = image.blobs().find(|blob| !self.has(blob)) {
             let path = self.store.blob_path(&blob.digest);

@@ -62,6 +62,9 @@ impl ManifestOrIndex {
     /// Selects the manifest for `wanted` from an index. Returns `None` if this document is not an
     /// index. If `wanted` has no variant, the lowest variant is selected, because it runs on the
     /// most CPUs.
+    ///
+    /// # Errors
+    /// Fails if the index has no manifest for `wanted`. The error lists the available platforms.
     pub fn select_platform(&self, wanted: &Platform) -> Result<Option<Blob>, PlatformError> {
         let Some(listed) = &self.manifests else { return Ok(None) };
         let fitting = listed

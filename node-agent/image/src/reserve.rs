@@ -17,13 +17,19 @@ pub struct DiskReserve {
 
 impl DiskReserve {
     /// Returns the file system's free bytes, including those that must be kept free.
+    ///
+    /// # Errors
+    /// Returns the error of statvfs(3), such as `NotFound` if `dir` doesn't exist.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         // A tmpfs without a limit reports zero blocks.
         Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
     }
 
-    /// Fails with `StorageFull` if the free disk space is below the amount that must be kept free.
+    /// Checks that the free disk space is at least the amount that must be kept free.
+    ///
+    /// # Errors
+    /// Fails with `StorageFull` if less is free, and otherwise as [`Self::free_bytes`] does.
     pub fn check(&self) -> io::Result<()> {
         if self.free_bytes()? >= self.bytes {
             return Ok(());

@@ -4,7 +4,8 @@
 //! ```text
 //! references.json      reference -> manifest digest
 //! blobs/sha256/<hex>   manifests, configs and layers as received; complete and verified if present
-//! layers/<hex>/        an unpacked layer's disk image and mount point, by diff ID; complete if present
+//! layers/<hex>/        an unpacked layer's disk image and mount point, by diff ID;
+//!                      complete if present
 //! tmp/                 work in progress; garbage if no one holds the lock
 //! lock                 shared by importers and unpackers, exclusive for garbage collection
 //! references.lock      exclusive while references.json is replaced
@@ -64,6 +65,10 @@ struct References {
 impl ImageStore {
     /// Opens the container image store, creating any missing directories and removing leftovers
     /// from a crash.
+    ///
+    /// # Errors
+    /// Fails if a directory can't be created, the lock file can't be opened, or a leftover in
+    /// `tmp/` can't be removed.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, StoreError> {
         let root: PathBuf = root.into();
         let store = Self { reserve: DiskReserve { dir: root.clone(), bytes: 0 }, root };
@@ -98,6 +103,9 @@ impl ImageStore {
     }
 
     /// Returns every image reference with its manifest digest.
+    ///
+    /// # Errors
+    /// Fails if `references.json` is unreadable or corrupt. A missing file means no images.
     pub fn list(&self) -> Result<BTreeMap<ImageReference, Digest>, StoreError> {
         Ok(self.read_references()?.references)
     }
@@ -105,6 +113,9 @@ impl ImageStore {
     /// Untags a container image: removes the name `reference` from the image `manifest`, even if
     /// the tag has since moved to another image. Returns whether a name was removed. The content
     /// remains until [`collect_garbage`](Self::collect_garbage) runs.
+    ///
+    /// # Errors
+    /// Fails if `references.json` is corrupt, or can't be locked, read or replaced.
     pub fn remove(
         &self,
         reference: &ImageReference,
@@ -120,6 +131,9 @@ impl ImageStore {
 
     /// Adds the name `reference` to a container image that already has a name in the image store.
     /// Returns `false` if there is no such image.
+    ///
+    /// # Errors
+    /// Fails if the store can't be locked, or `references.json` is corrupt or can't be updated.
     pub fn tag(&self, reference: &ImageReference, manifest: &Digest) -> Result<bool, StoreError> {
         let _shared =
             self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
@@ -211,6 +225,10 @@ impl ImageStore {
 
     /// Unmounts all layers, so that the store's directory can be removed. They are mounted again
     /// when they are needed.
+    ///
+    /// # Errors
+    /// Fails if `layers/` can't be listed, or at the first layer that can't be unmounted. The
+    /// remaining layers stay mounted.
     pub fn unmount_layers(&self) -> io::Result<()> {
         for entry in fs::read_dir(self.layers_dir())? {
             LayerDisk::at(entry?.path()).unmount().map_err(io::Error::other)?;

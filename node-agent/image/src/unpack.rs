@@ -1,7 +1,8 @@
 //! Unpacks a container image's layers into file systems that overlayfs can stack.
 //!
 //! ```text
-//! blob (gzip, zstd, plain) -> tmp/layer-*/files/ -> diff id checked -> sealed -> rename to layers/<hex>/
+//! blob (gzip, zstd, plain) -> tmp/layer-*/files/ -> diff id checked -> sealed
+//!                          -> rename to layers/<hex>/
 //! ```
 //!
 //! A layer directory only exists once it is complete. It has unmapped UIDs and GIDs, because a
@@ -116,6 +117,10 @@ pub enum LayerError {
 impl ImageStore {
     /// Unpacks any missing layers and returns the directories of all layers, base layer first.
     /// overlayfs expects the opposite order.
+    ///
+    /// # Errors
+    /// `Layer` if a layer is invalid or can't be stored or mounted, and `TooLarge` if the layers
+    /// together exceed `limits.max_bytes`. Completed layers are kept, and a partial one never is.
     pub fn unpack(
         &self,
         image: &Image,

@@ -2,9 +2,10 @@
 //! caller.
 //!
 //! ```text
-//! prepare ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─► thawed, running
-//! CRIU waits        in its cgroups,     gets locks      complete;     verified; last
-//!                   network still empty and memory      frozen        chance to abort
+//! prepare ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─► running
+//! CRIU waits        in its cgroups,     gets locks      complete;     verified;      thawed
+//!                   network still empty and memory      frozen        last chance
+//!                                                                     to abort
 //! ```
 //!
 //! CRIU sets the processes' credentials, capabilities and seccomp filters only after
@@ -130,6 +131,10 @@ pub enum RestoreError {
 
 /// Starts CRIU for a restore ahead of time, before the CRIU images are available. Makes the caller
 /// a child subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
+///
+/// # Errors
+/// Returns `Os` if the subreaper flag or CRIU's descriptors can't be set up, and `Criu` if CRIU
+/// can't be started in its jail. The caller may remain a subreaper.
 pub fn prepare(
     criu: &Criu,
     spec: RestoreSpec,
@@ -174,6 +179,9 @@ pub fn prepare(
 }
 
 /// Restores a container in one step: calls [`prepare`], then [`PreparedRestore::run`].
+///
+/// # Errors
+/// [`RestoreError`] describes the state that a failed restore leaves behind.
 pub fn restore(
     criu: &Criu,
     spec: RestoreSpec,

@@ -57,6 +57,10 @@ pub struct Repository {
 impl RegistryClient {
     /// Validates the settings and creates a registry client. Doesn't connect until the first
     /// request.
+    ///
+    /// # Errors
+    /// `Settings` if the host is invalid or not in its canonical form, or if the CA certificates or
+    /// the proxy URL can't be parsed.
     pub fn new(
         settings: RegistrySettings,
         notify: RetryNotifier,
@@ -124,6 +128,10 @@ impl RegistryClient {
     }
 
     /// Tests the connection and credentials. Returns whether the registry required authentication.
+    ///
+    /// # Errors
+    /// `Denied` if credentials are missing or wrong, `Untrusted` or `NotTls` if TLS fails, and
+    /// `Unreachable`, `Interrupted` or `Busy` once the retries are used up.
     pub async fn check(&self) -> Result<bool, RegistryError> {
         self.read(self.base.clone()).await?;
         Ok(!matches!(self.auth(), RequestAuth::Anonymous))

@@ -35,7 +35,10 @@ pub enum RegistryError {
     #[error("not found: the registry returned {0}")]
     NotFound(String),
     /// The registry is temporarily unavailable or is rate limiting.
-    #[error("the registry returned {message}{}", wait.map(|wait| format!("; retry after {} s", wait.as_secs())).unwrap_or_default())]
+    #[error(
+        "the registry returned {message}{}",
+        wait.map(|wait| format!("; retry after {} s", wait.as_secs())).unwrap_or_default()
+    )]
     Busy {
         /// The registry's error message and HTTP status.
         message: String,

@@ -38,6 +38,10 @@ struct Download<'r> {
 impl Repository {
     /// Fetches an image manifest or index from the registry by tag or digest. When fetched by
     /// digest, the content is verified.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown tag or digest, `Mismatch` for the wrong content, and `Malformed`
+    /// for an invalid, oversized or schema 1 manifest. Transient failures are retried first.
     pub async fn manifest(&self, tag_or_digest: &str) -> Result<FetchedManifest, RegistryError> {
         let path = format!("manifests/{tag_or_digest}");
         let bytes =
@@ -50,6 +54,10 @@ impl Repository {
     }
 
     /// Fetches a small blob into memory and verifies its digest.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown blob, `Mismatch` for the wrong content, and `Malformed` if it
+    /// exceeds `MAX_DOCUMENT_BYTES`. Transient failures are retried first.
     pub async fn document(&self, digest: &Digest) -> Result<Vec<u8>, RegistryError> {
         self.fetch_verified(&format!("blobs/{digest}"), "*/*", Some(digest)).await
     }

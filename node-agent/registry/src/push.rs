@@ -21,6 +21,10 @@ const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 20_000;
 impl Repository {
     /// Uploads a blob from a file, unless the registry already has it. `sent` is called with the
     /// number of bytes sent so far.
+    ///
+    /// # Errors
+    /// `Denied` without push access, and `Refused` if the registry rejects the blob. `Interrupted`
+    /// if, after retries, the upload still breaks off or is too slow, or `file` is unreadable.
     pub async fn push_blob(
         &self,
         blob: &Blob,
@@ -48,6 +52,10 @@ impl Repository {
     }
 
     /// Uploads an image manifest under `tag`. Its blobs must already be in the registry.
+    ///
+    /// # Errors
+    /// `Malformed` if `bytes` can't be parsed, `Denied` without push access, and `Refused` if the
+    /// registry rejects the manifest. Transient failures are retried first.
     pub async fn push_manifest(&self, tag: &str, bytes: &[u8]) -> Result<(), RegistryError> {
         let format = serde_json::from_slice::<ManifestOrIndex>(bytes)?
             .media_type

@@ -29,6 +29,10 @@ struct SearchResponse {
 impl RegistryClient {
     /// Finds repositories through the registry's search API. Falls back to filtering the registry's
     /// catalog if it has no search API.
+    ///
+    /// # Errors
+    /// If both fail, returns the catalog's error, such as `Denied` or `NotFound`. For Docker Hub
+    /// there is no fallback, and the error is that of the search API.
     pub async fn search(&self, term: &str) -> Result<Vec<SearchResult>, RegistryError> {
         let searched = self.query_search_api(term).await;
         if searched.is_ok() || self.host() == DOCKER_HUB {
@@ -78,6 +82,10 @@ impl RegistryClient {
 
 impl Repository {
     /// Lists the repository's tags, excluding those that store signatures.
+    ///
+    /// # Errors
+    /// `NotFound` or `Denied` if the repository is unknown or private, and `Malformed` if the list
+    /// isn't JSON or has more than 200 pages. Transient request failures are retried first.
     pub async fn tags(&self) -> Result<Vec<String>, RegistryError> {
         let mut tags = self.registry.list(self.url("tags/list")?, "tags").await?;
         tags.retain(|tag| !tag.starts_with("sha256-"));

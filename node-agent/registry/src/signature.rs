@@ -37,6 +37,9 @@ pub struct TrustedKeys(Vec<UnparsedPublicKey<Vec<u8>>>);
 
 impl TrustedKeys {
     /// Parses one or more PEM public keys, as created by `cosign generate-key-pair`.
+    ///
+    /// # Errors
+    /// `Settings` if `pem` contains no public key, or one that isn't ECDSA P-256.
     pub fn from_pem(pem: &str) -> Result<TrustedKeys, RegistryError> {
         // The DER bytes that precede the curve point in a P-256 SubjectPublicKeyInfo (RFC 5480).
         let prefix =
@@ -86,6 +89,10 @@ impl TrustedKeys {
 impl Repository {
     /// Verifies that a trusted key has signed at least one of `digests`, which are those of an
     /// image's index and manifest.
+    ///
+    /// # Errors
+    /// `Unsigned` if no signature is from a trusted key. Any other error means that the signatures
+    /// couldn't be fetched, so the image isn't verified either.
     pub async fn verify(
         &self,
         digests: &[Digest],

@@ -87,6 +87,9 @@ impl Runtime {
     /// `run_dir`, creating both as needed. The parents of `run_dir` must be searchable by all users
     /// (preferably mode 0711). The containers' shims re-exec the current binary, whose `main` must
     /// call [`crate::dispatch`] first.
+    ///
+    /// # Errors
+    /// Fails if `/proc/self/exe` can't be opened. The directories aren't accessed yet.
     pub fn new(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
@@ -96,6 +99,9 @@ impl Runtime {
 
     /// Like [`Runtime::new`], but the containers' shims run the given binary, whose `main` must
     /// call [`crate::dispatch`] first.
+    ///
+    /// # Errors
+    /// Fails if `shim_binary` can't be opened. The directories aren't accessed yet.
     pub fn with_shim_binary(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
@@ -123,6 +129,9 @@ impl Runtime {
     }
 
     /// Lists all containers that have a directory on this node, in any state.
+    ///
+    /// # Errors
+    /// Fails if the containers' directory exists but can't be read.
     pub fn list(&self) -> io::Result<Vec<InstanceId>> {
         let mut instances = Vec::new();
         let entries = match fs::read_dir(&self.containers_dir) {
@@ -157,6 +166,10 @@ impl Runtime {
     /// Prepares to restore a container: creates the cgroup and mounts and starts a waiting CRIU,
     /// but no container process. The caller then provides the CRIU images and the files
     /// ([`Runtime::mount_for_restore`]), and calls [`Container::restore`].
+    ///
+    /// # Errors
+    /// Fails if the container already exists, or its shim can't be started or fails a setup step.
+    /// [`Runtime::delete`] removes what a failed setup leaves behind.
     pub fn prepare_restore(
         &self,
         bundle: &Bundle,
@@ -186,6 +199,10 @@ impl Runtime {
 
     /// Like [`Container::lease`], but only queues the request, so a shim that hangs doesn't delay
     /// the others.
+    ///
+    /// # Errors
+    /// `NotFound` or `ConnectionRefused` if the shim has exited, and `WouldBlock` if its queue of
+    /// connections is full. A refusal by the shim isn't reported.
     pub fn renew_lease(&self, instance: &InstanceId, until_ms: u64) -> io::Result<()> {
         let request = ShimRequest::Lease { until_ms: Some(until_ms) };
         channel::Channel::post(&self.instance_run_dir(instance), &request)
@@ -193,6 +210,9 @@ impl Runtime {
 
     /// Reads a container's last persisted state, whether or not its shim is alive. `None` if there
     /// is none.
+    ///
+    /// # Errors
+    /// Fails if a state file exists but can't be read or parsed.
     pub fn last_state(&self, instance: &InstanceId) -> Result<Option<ShimState>, OsError> {
         read_state(&self.instance_dir(instance), &self.instance_run_dir(instance))
     }
@@ -209,6 +229,10 @@ impl Runtime {
     }
 
     /// Records a container's configuration. A running shim keeps the one that it started with.
+    ///
+    /// # Errors
+    /// Fails if a path in `bundle` isn't UTF-8, or the container's directory is missing or can't be
+    /// written. The previous configuration then remains.
     pub fn save_bundle(&self, bundle: &Bundle) -> Result<(), OsError> {
         let dir = self.instance_dir(&bundle.instance);
         let spec = serde_json::to_vec(bundle).context("encode the container's spec")?;

@@ -13,6 +13,9 @@ use crate::protocol::{Refusal, refused};
 use crate::security::{SeccompFilter, allows_rseq};
 
 /// Returns the security context that the container would get if it were started on this node.
+///
+/// # Errors
+/// `Refusal::Failed` if the bundle's seccomp profile can't be compiled or a mount is invalid.
 pub fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refusal> {
     let spec = &bundle.spec;
     let process = spec.process().clone().unwrap_or_default();

@@ -103,6 +103,10 @@ impl Runtime {
     }
 
     /// Opens a container's writable layer.
+    ///
+    /// # Errors
+    /// `NotFound` if the container has no readable configuration. Also fails if its root can't be
+    /// mounted or its upper directory can't be opened.
     pub fn writable_layer(&self, instance: &InstanceId) -> io::Result<WritableLayer> {
         let bundle = read_bundle(&self.instance_dir(instance)).ok_or(io::ErrorKind::NotFound)?;
         self.ensure_root(&bundle)?;

@@ -61,6 +61,10 @@ pub(crate) struct Chooser<'a>(MutexGuard<'a, Pool>);
 impl DeviceNumbers {
     /// Keeps other mounts from taking `minors`, for as long as this process lives. Each free number
     /// up to the last takes a file descriptor and 0.1 ms.
+    ///
+    /// # Errors
+    /// Fails with `EMFILE` at the limit of open files, or `EPERM` without `CAP_SYS_ADMIN`. The
+    /// range stays reserved, and later calls try again to occupy it.
     pub fn reserve(&self, minors: RangeInclusive<u32>) -> io::Result<()> {
         let mut pool = self.lock();
         pool.reserved = Some(minors);
@@ -68,6 +72,10 @@ impl DeviceNumbers {
     }
 
     /// Returns the first of `minors` that a file system on this machine has.
+    ///
+    /// # Errors
+    /// Fails if the free numbers can't be occupied: with `EMFILE` at the limit of open files, or
+    /// `EPERM` without `CAP_SYS_ADMIN`.
     pub fn find_taken(&self, minors: &[u32]) -> io::Result<Option<u32>> {
         let mut chooser = Chooser(self.lock());
         chooser.0.occupy(minors)?;

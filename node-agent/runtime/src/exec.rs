@@ -179,6 +179,9 @@ impl Exec {
     }
 
     /// Sends a signal to the command.
+    ///
+    /// # Errors
+    /// `Helper` if the exec helper has exited. A failure to deliver the signal isn't reported.
     pub fn signal(&self, signal: i32) -> Result<(), ExecError> {
         Ok(self.control.send(&HelperRequest::Signal { signal }).context("send a signal")?)
     }

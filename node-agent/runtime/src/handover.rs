@@ -53,6 +53,10 @@ impl Handover {
     }
 
     /// Allows the target to restore a container, which must have been dumped.
+    ///
+    /// # Errors
+    /// Fails if the permit can't be written, or the sockets can't be listed or parked. In the
+    /// latter case the permit exists, and [`Self::roll_back`] undoes the renames.
     pub fn begin(bundle: Bundle, init: i32) -> io::Result<()> {
         let handover =
             Self { bundle, init, suffix: format!(".dray-{:x}", RandomState::new().hash_one(init)) };
@@ -67,6 +71,9 @@ impl Handover {
     }
 
     /// Returns the handover that a permit is for, or `None` if that has ended or never begun.
+    ///
+    /// # Errors
+    /// Fails if the permit exists but can't be read or parsed.
     pub fn of(permit: &Path) -> io::Result<Option<Self>> {
         match fs::read(permit) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -105,6 +112,9 @@ impl Handover {
     }
 
     /// Removes the parked sockets of a container that will never run again.
+    ///
+    /// # Errors
+    /// Fails if the container's sockets can't be listed, or at the first that can't be removed.
     pub fn remove_parked_sockets(&self) -> io::Result<()> {
         for (dir, name) in self.sockets()? {
             if self.unparked(&name).is_some() {
@@ -115,6 +125,10 @@ impl Handover {
     }
 
     /// Kills the original after the commit, which releases its locks, and ends the handover.
+    ///
+    /// # Errors
+    /// Fails if the cgroup can't be killed or read, or the permit can't be removed. An original
+    /// that hasn't exited after 1 s is no error.
     pub fn release_locks(&self) -> io::Result<()> {
         self.bundle.cgroup.kill_all().map_err(io::Error::other)?;
 

@@ -6,8 +6,8 @@
 //!
 //! ```text
 //!                                       init: session, cgroups
-//! shim: Assemble       IDs are mapped,  init: mounts, pivot_root, masked paths, resolves the command
-//!       mounts are prepared
+//! shim: Assemble       IDs are mapped,  init: mounts, pivot_root, masked paths,
+//!       mounts are prepared                   resolves the command
 //! init: InitReport     ready or failed  shim: records the result, waits for the agent
 //! shim: Go             on start         init: drops privileges, execs (which closes the socket)
 //! init: InitReport     if the exec failed

@@ -4,8 +4,9 @@
 //! by a [`Runtime`], and supervised by its **shim**, a small process that outlives the agent.
 //!
 //! ```text
-//! agent: Runtime::create -> spec.json, shim.sock -> shim: cgroup, mounts, clone3 -> init: pivot_root, waits
-//!        Container::start ------------------------------- signals start ---------> init: drops privileges, execs
+//! agent                                       shim                      init
+//! Runtime::create -> spec.json, shim.sock --> cgroup, mounts, clone3 -> pivot_root, waits
+//! Container::start -------------------------> signals start ----------> drops privileges, execs
 //! ```
 //!
 //! The shim and the exec and copy helpers are re-execs of the calling binary, and init is a fork of

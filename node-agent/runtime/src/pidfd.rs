@@ -25,6 +25,9 @@ impl AsFd for ProcessHandle {
 impl ProcessHandle {
     /// Opens the process identified by `id`. Returns `None` if it has exited, even if its PID has
     /// been reused.
+    ///
+    /// # Errors
+    /// Returns the other errors of pidfd_open(2), such as `EMFILE` at the limit of open files.
     pub fn open(id: ProcessId) -> io::Result<Option<Self>> {
         let pidfd = match pidfd(id.pid) {
             Err(cause) if is_gone(&cause) => return Ok(None),
@@ -53,6 +56,9 @@ impl ProcessHandle {
     }
 
     /// Sends SIGKILL. Does nothing if the process has exited.
+    ///
+    /// # Errors
+    /// Fails with `EPERM` if the caller may not signal the process (pidfd_send_signal(2)).
     pub fn kill(&self) -> io::Result<()> {
         match pidfd_send_signal(&self.pidfd, Signal::KILL) {
             Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -62,6 +68,10 @@ impl ProcessHandle {
 
     /// Waits for the process to exit, and reaps it if it is the caller's child. Returns `false` on
     /// timeout.
+    ///
+    /// # Errors
+    /// Fails with `EINVAL` if `timeout` overflows a `timespec`, or with an error of poll(2) or
+    /// waitid(2). A process that isn't the caller's child is no error.
     pub fn wait(&self, timeout: Duration) -> io::Result<bool> {
         if !wait_readable(&self.pidfd, timeout)? {
             return Ok(false);

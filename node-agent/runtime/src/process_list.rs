@@ -38,6 +38,9 @@ pub struct ProcessInfo {
 
 impl Cgroup {
     /// Lists the container's processes, ordered by PID.
+    ///
+    /// # Errors
+    /// Fails as [`Self::pids`] does. Processes that have exited or can't be read are left out.
     pub fn processes(&self) -> Result<Vec<ProcessInfo>, CgroupError> {
         let found: BTreeMap<_, _> =
             self.open_processes()?.filter_map(|one| Some((one.pid, read_process(&one)?))).collect();

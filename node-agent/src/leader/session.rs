@@ -243,7 +243,8 @@ impl Session {
                 // All arms are cancel-safe: pending messages and changes are kept until polled
                 // again, and a missed tick fires immediately.
                 received = self.incoming.message() => match received? {
-                    Some(SchedulerMessage { message: Some(message) }) => self.handle_message(message).await?,
+                    Some(SchedulerMessage { message: Some(message) }) =>
+                        self.handle_message(message).await?,
                     Some(SchedulerMessage { message: None }) => {}
                     None => return Ok(()),
                 },
@@ -252,25 +253,41 @@ impl Session {
                     let now = self.sources.reports.borrow().clone();
                     self.report_status(now).await?;
                     self.report_progress().await?;
-                    self.report(Report { warnings: self.agent.node.take_warnings(), ..Report::default() }).await?;
+                    self.report(Report {
+                        warnings: self.agent.node.take_warnings(),
+                        ..Report::default()
+                    })
+                    .await?;
                 }
                 now = changed(&mut self.sources.reports) => {
                     let now = now?;
-                    if !now.since(&self.sent.reports).can_wait(&self.sent.reports, &self.assignment) {
+                    if !now
+                        .since(&self.sent.reports)
+                        .can_wait(&self.sent.reports, &self.assignment)
+                    {
                         self.report_status(now).await?;
                     }
                 }
                 now = changed(&mut self.sources.images) => self.report_images(now?).await?,
-                now = changed(&mut self.sources.checkpoints) => self.report_checkpoints(now?).await?,
-                now = changed(&mut self.sources.discarded_volumes) => self.report_volumes(now?).await?,
-                now = changed(&mut self.sources.replicated_volumes) => self.report_replicas(now?).await?,
+                now = changed(&mut self.sources.checkpoints) =>
+                    self.report_checkpoints(now?).await?,
+                now = changed(&mut self.sources.discarded_volumes) =>
+                    self.report_volumes(now?).await?,
+                now = changed(&mut self.sources.replicated_volumes) =>
+                    self.report_replicas(now?).await?,
                 now = changed(&mut self.sources.failures) => self.report_failures(now?).await?,
-                _ = self.sources.shares.changed() => bail!("a shared path was mounted or unmounted"),
+                _ = self.sources.shares.changed() =>
+                    bail!("a shared path was mounted or unmounted"),
                 _ = applied.changed() => self.report_catalog(false).await?,
                 _ = confirmation_requests.changed() => self.report_catalog(true).await?,
-                _ = usage.changed() => has_sent_histories |= self.report_usage(has_sent_histories).await?,
+                _ = usage.changed() =>
+                    has_sent_histories |= self.report_usage(has_sent_histories).await?,
                 now = changed(&mut self.sources.disk_pressure) => {
-                    self.send(ToScheduler::Report(Report { disk_pressure: now?, ..Report::default() })).await?;
+                    self.send(ToScheduler::Report(Report {
+                        disk_pressure: now?,
+                        ..Report::default()
+                    }))
+                    .await?;
                 }
             }
         }

@@ -97,7 +97,10 @@ fn check_files(
         .iter()
         .take(MAX_CHECKED_VOLUMES)
         .filter(|dir| root.resolve(dir.as_ref()).is_some());
-    let unkept = unkept.map(|dir| format!("the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount a volume or a tmpfs there"));
+    let unkept = unkept.map(|dir| format!(
+        "the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount a volume \
+         or a tmpfs there"
+    ));
 
     let signal =
         image.stop_signal.as_ref().filter(|name| signal_number(name).is_none()).map(|name| {

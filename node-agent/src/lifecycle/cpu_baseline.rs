@@ -22,11 +22,11 @@ const SWITCHES: [Switch; 4] = [
     Switch {
         name: "GLIBC_TUNABLES",
         separator: Some(':'),
-        v2: "glibc.cpu.hwcaps=-AVX512F,-AVX512CD,-AVX512BW,-AVX512DQ,-AVX512VL,-RTM,-FMA4,-AVX512F_Usable,-AVX512DQ_Usable,\
-            -FMA4_Usable,-AVX,-AVX2,-FMA,-BMI1,-BMI2,-LZCNT,-MOVBE,-XSAVE,-XSAVEC,-AVX_Usable,-AVX2_Usable,-FMA_Usable,\
-            -AVX_Fast_Unaligned_Load",
-        v3: "glibc.cpu.hwcaps=-AVX512F,-AVX512CD,-AVX512BW,-AVX512DQ,-AVX512VL,-RTM,-FMA4,-AVX512F_Usable,-AVX512DQ_Usable,\
-            -FMA4_Usable",
+        v2: "glibc.cpu.hwcaps=-AVX512F,-AVX512CD,-AVX512BW,-AVX512DQ,-AVX512VL,-RTM,-FMA4,\
+            -AVX512F_Usable,-AVX512DQ_Usable,-FMA4_Usable,-AVX,-AVX2,-FMA,-BMI1,-BMI2,-LZCNT,\
+            -MOVBE,-XSAVE,-XSAVEC,-AVX_Usable,-AVX2_Usable,-FMA_Usable,-AVX_Fast_Unaligned_Load",
+        v3: "glibc.cpu.hwcaps=-AVX512F,-AVX512CD,-AVX512BW,-AVX512DQ,-AVX512VL,-RTM,-FMA4,\
+            -AVX512F_Usable,-AVX512DQ_Usable,-FMA4_Usable",
     },
     // OPENSSL_ia32cap(3): the bits to clear in CPUID leaves 1 (EDX, ECX) and 7 (EBX, ECX).
     Switch {
@@ -39,9 +39,11 @@ const SWITCHES: [Switch; 4] = [
     Switch {
         name: "GODEBUG",
         separator: Some(','),
-        v2: "cpu.all=off,cpu.aes=on,cpu.pclmulqdq=on,cpu.popcnt=on,cpu.sse3=on,cpu.ssse3=on,cpu.sse41=on,cpu.sse42=on",
-        v3: "cpu.all=off,cpu.aes=on,cpu.pclmulqdq=on,cpu.popcnt=on,cpu.sse3=on,cpu.ssse3=on,cpu.sse41=on,cpu.sse42=on,\
-            cpu.avx=on,cpu.avx2=on,cpu.bmi1=on,cpu.bmi2=on,cpu.fma=on,cpu.adx=on",
+        v2: "cpu.all=off,cpu.aes=on,cpu.pclmulqdq=on,cpu.popcnt=on,cpu.sse3=on,cpu.ssse3=on,\
+            cpu.sse41=on,cpu.sse42=on",
+        v3: "cpu.all=off,cpu.aes=on,cpu.pclmulqdq=on,cpu.popcnt=on,cpu.sse3=on,cpu.ssse3=on,\
+            cpu.sse41=on,cpu.sse42=on,cpu.avx=on,cpu.avx2=on,cpu.bmi1=on,cpu.bmi2=on,cpu.fma=on,\
+            cpu.adx=on",
     },
     // HotSpot has no switch for BMI2, so it can't be kept within level 2.
     Switch {

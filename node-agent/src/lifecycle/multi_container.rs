@@ -2,11 +2,12 @@
 //! as its main container.
 //!
 //! ```text
-//! main container is created -> init containers run in order -> sidecars start -> main container starts
-//! main container exits -> it restarts beside the sidecars (`restart`); or they are stopped and the task
-//! exits
-//! sidecar exits -> it restarts or finishes while the task runs on; or the task is stopped, with the sidecar
-//! as the cause
+//! main container is created -> init containers run in order -> sidecars start
+//!                              -> main container starts
+//! main container exits      -> it restarts beside the sidecars (`restart`);
+//!                              or they are stopped and the task exits
+//! sidecar exits             -> it restarts or finishes while the task runs on;
+//!                              or the task is stopped, with the sidecar as the cause
 //! ```
 
 use std::sync::Arc;

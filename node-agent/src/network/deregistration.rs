@@ -1,8 +1,9 @@
 //! Takes a task out of service on all nodes before it is signaled.
 //!
 //! ```text
-//! log: stop the task --> every node's catalog --> its DNS, service IPs and published ports --> leader
-//!                                                  the task's node <--the index that all have applied--'
+//! log: stop the task --> every node's catalog --> its DNS, service IPs and published ports
+//!                                                                    |
+//!     the task's node <--the index that all have applied-- leader <--'
 //! ```
 //!
 //! Nodes report only while the catalog has a stopping task, and only a node that waits asks the

@@ -5,7 +5,8 @@
 //! node's upstream resolvers.
 //!
 //! ```text
-//! container --query--> answer: shop, shop-0, db.blog, tasks.shop, _http._tcp.shop, 17.0.88.10.in-addr.arpa
+//! container --query--> answer: shop, shop-0, db.blog, tasks.shop, _http._tcp.shop,
+//!                         |    17.0.88.10.in-addr.arpa
 //!                         '--any other name--> forward: the servers in the node's /etc/resolv.conf
 //! ```
 

@@ -155,7 +155,8 @@ impl FloatingIps {
 
             tokio::select! {
                 // All arms are cancel-safe: a watch channel stays marked as changed.
-                changed = assignment.changed() => changed.context("the agent's main loop (node actor) has exited")?,
+                changed = assignment.changed() =>
+                    changed.context("the agent's main loop (node actor) has exited")?,
                 _ = known.changed() => {}
                 _ = veths.changed(), if !local.is_empty() => {}
                 _ = repairs.tick() => routes = None,
@@ -216,7 +217,8 @@ impl FloatingIps {
             // All arms are cancel-safe.
             let requester = tokio::select! {
                 requester = responder.next_request() => Some(requester?),
-                changed = veths.changed() => changed.map(|()| None).map_err(|error| anyhow!(error))?,
+                changed = veths.changed() =>
+                    changed.map(|()| None).map_err(|error| anyhow!(error))?,
                 _ = ticks.tick() => None,
             };
 

@@ -2,7 +2,8 @@
 //! ports.
 //!
 //! ```text
-//! assignment, catalog --rules--> the node's firewall --> the instances whose network may now be connected
+//! assignment, catalog --rules--> the node's firewall --> the instances whose network
+//!                                                        may now be connected
 //!             catalog ---------> service IPs
 //! ```
 
@@ -198,9 +199,11 @@ impl PolicyEnforcer {
 
             tokio::select! {
                 // Both watch arms are cancel-safe: the channel stays marked as changed.
-                changed = assignment.changed() => changed.context("the agent's main loop (node actor) has exited")?,
+                changed = assignment.changed() =>
+                    changed.context("the agent's main loop (node actor) has exited")?,
                 _ = known.changed() => {}
-                () = sleep_until(applied.reload_at.unwrap_or_else(Instant::now)), if applied.reload_at.is_some() => {}
+                () = sleep_until(applied.reload_at.unwrap_or_else(Instant::now)),
+                    if applied.reload_at.is_some() => {}
                 _ = checks.tick() => repair_host(&machine, &mut applied).await?,
             }
         }

@@ -193,15 +193,20 @@ async fn session(
             biased;
             // All arms are cancel-safe: none has consumed a message while it is pending.
             answer = urgent.responses.message() => urgent.handle_response(&pager, answer).await?,
-            wanted = pager.async_io(Interest::READABLE, PagerConnection::recv_request), if has_room => {
+            wanted = pager.async_io(Interest::READABLE, PagerConnection::recv_request),
+                if has_room => {
                 let Some(want) = wanted? else { return Ok(()) };
                 let watched = LiveProgress::fetching(want.left_bytes);
                 target.transfers.publish(migration.migration, watched);
                 if want.urgent { urgent.request(want)? } else { background.request(want)? }
             }
-            answer = background.responses.message() => background.handle_response(&pager, answer).await?,
+            answer = background.responses.message() =>
+                background.handle_response(&pager, answer).await?,
             () = tokio::time::sleep(SOURCE_RESPONSE_TIMEOUT), if waits => {
-                return Err(PostcopyError::Transient(anyhow!("timed out waiting for pages from {}", migration.peer)));
+                return Err(PostcopyError::Transient(anyhow!(
+                    "timed out waiting for pages from {}",
+                    migration.peer
+                )));
             }
         }
     }

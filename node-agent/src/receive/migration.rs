@@ -2,7 +2,8 @@
 //! commits or aborts.
 //!
 //! ```text
-//! Start -> (authorized by the node loop) -> memory and archives -> End -> received -> restore -> frozen
+//! Start -> (authorized by the node loop) -> memory and archives -> End
+//!       -> received -> restore -> frozen
 //! ```
 //!
 //! Errors are reported to the node's event loop, which requests an abort. They are also sent to the

@@ -2,8 +2,9 @@
 //! sends the remaining state.
 //!
 //! ```text
-//! preflight -> stream open -> pre-copy -> CRIU started -> [ frozen, isolated, held ] -> dumped -> sent
-//!     '------------ running ----------------------------'   '--- frozen until commit (kill) or abort (thaw) --->
+//! running:                                      preflight -> stream open -> pre-copy
+//!                                               -> CRIU started
+//! frozen until commit (kill) or abort (thaw):   -> [ frozen, isolated, held ] -> dumped -> sent
 //! ```
 //!
 //! A failure before the freeze leaves the container unchanged. After the freeze, only

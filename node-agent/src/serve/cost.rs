@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!                  while running              while frozen
-//! pre-copy         memory, files              fixed overhead, shared memory comparison, last dirty pages
+//! pre-copy         memory, files              fixed overhead, shared memory comparison,
+//!                                             last dirty pages
 //! no tracking      files                      fixed overhead, memory
 //! stop-and-copy    nothing                    fixed overhead, memory, files
 //! ```

@@ -106,7 +106,8 @@ async fn pump(mut from: OwnedReadHalf, responses: ResponseSender<ForwardResponse
             read = from.read(&mut buffer) => match read {
                 Ok(0) => return,
                 Ok(count) => count,
-                Err(error) => return drop(responses.send(Err(Status::aborted(error.to_string()))).await),
+                Err(error) =>
+                    return drop(responses.send(Err(Status::aborted(error.to_string()))).await),
             },
             () = responses.closed() => return,
         };

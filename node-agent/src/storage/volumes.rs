@@ -3,7 +3,8 @@
 //! volumes for users.
 //!
 //! ```text
-//! task's volumes -> snapshot -> send -> (network) -> receive -> replica -> (snapshot time) -> leader
+//! task's volumes -> snapshot -> send -> (network) -> receive -> replica
+//!                -> (snapshot time) -> leader
 //! ```
 
 mod discard;

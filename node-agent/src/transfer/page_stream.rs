@@ -4,7 +4,8 @@
 //! ```text
 //! stream = migration:u64 series*
 //! series = frame* 0:u32
-//! frame  = header_bytes:u32 data_bytes:u32 header data      the header is a MigratePages without data
+//! frame  = header_bytes:u32 data_bytes:u32 header data
+//! header = a MigratePages without data
 //! ```
 //!
 //! The migration's gRPC stream says where each series belongs among the updates.

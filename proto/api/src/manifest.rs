@@ -31,7 +31,8 @@ macro_rules! kinds {
 
         fn read_object(definition: Definition) -> Result<ObjectSpec, ValidationError> {
             match definition {
-                $(Definition::$object(object) => spec::read_object(object.spec).map(ObjectSpec::$object),)+
+                $(Definition::$object(object) =>
+                    spec::read_object(object.spec).map(ObjectSpec::$object),)+
                 _ => Err(ValidationError::field("kind", "is not a declarative object")),
             }
         }
@@ -51,7 +52,8 @@ macro_rules! kinds {
         /// Returns the kind in lower case and the metadata of a definition.
         pub fn identify(definition: &Definition) -> (String, &wire::Metadata) {
             match definition {
-                $(Definition::$kind(object) => (stringify!($kind).to_ascii_lowercase(), object.metadata())),+
+                $(Definition::$kind(object) =>
+                    (stringify!($kind).to_ascii_lowercase(), object.metadata())),+
             }
         }
 

@@ -116,6 +116,10 @@ pub fn routes(pool: &DescriptorPool) -> Vec<Route> {
 }
 
 /// Returns the route of a request, and what else its path says.
+///
+/// # Errors
+/// `Mismatch::Path` if no route has this path, or the path has a namespace and the route has none.
+/// `Mismatch::Verb` if the path only has other methods.
 pub fn find(verb: &str, path: &str) -> Result<(&'static Route, Captures), Mismatch> {
     let prefix = path.strip_prefix("/v1/namespaces/").and_then(|rest| rest.split_once('/'));
     let path = prefix.map_or_else(|| path.to_owned(), |(_, rest)| format!("/v1/{rest}"));

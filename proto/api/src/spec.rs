@@ -95,7 +95,17 @@ structs! {
         floating_ip,
         ingress,
     }
-    IngressRoute { host!, path = "/".into(), port, protocol, strip_prefix, redirect, tls, tls_secret, directives, }
+    IngressRoute {
+        host!,
+        path = "/".into(),
+        port,
+        protocol,
+        strip_prefix,
+        redirect,
+        tls,
+        tls_secret,
+        directives,
+    }
     Autoscaling {
         min_replicas = 1,
         max_replicas,
@@ -207,7 +217,16 @@ structs! {
         max_stored_size = NamespacePolicy::RESTRICTED.max_stored_size,
         max_artifact_size = NamespacePolicy::RESTRICTED.max_artifact_size,
     }
-    BackupScheduleSpec { repository!, secret!, interval!, selector, keep_last, keep_within, create_repository, suspended, }
+    BackupScheduleSpec {
+        repository!,
+        secret!,
+        interval!,
+        selector,
+        keep_last,
+        keep_within,
+        create_repository,
+        suspended,
+    }
     IpPoolSpec { network!, addresses!, namespaces, }
     UserSpec { roles, allow_certificate, }
 }

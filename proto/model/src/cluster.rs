@@ -54,7 +54,9 @@ pub enum LogMismatch {
     },
     /// The scheduler's Raft log lacks an entry that the node has acted on.
     #[error(
-        "the node has seen entry {} of generation {}, which the scheduler's log lacks", .seen.index, .seen.generation
+        "the node has seen entry {} of generation {}, which the scheduler's log lacks",
+        .seen.index,
+        .seen.generation
     )]
     Behind {
         /// The latest Raft log position that the node has seen.

@@ -72,12 +72,12 @@ impl fmt::Display for CpuBaseline {
 /// The x86 flags for instructions or registers that user space can use, other than those in
 /// `FAMILIES`. They are separated by spaces, as in `/proc/cpuinfo`.
 const INSTRUCTIONS: &str = "\
-    fpu tsc cx8 cmov clflush mmx fxsr sse sse2 syscall mmxext rdtscp lm 3dnowext 3dnow pni pclmulqdq ssse3 \
-    fma cx16 sse4_1 sse4_2 movbe popcnt aes xsave f16c rdrand lahf_lm abm sse4a misalignsse 3dnowprefetch \
-    xop fma4 tbm fsgsbase bmi1 hle bmi2 rtm mpx rdseed adx clflushopt clwb sha_ni xsaveopt xsavec xgetbv1 \
-    clzero gfni vaes vpclmulqdq rdpid rdpru movdiri movdir64b pku ospke waitpkg serialize cldemote enqcmd \
-    user_shstk monitorx mwaitx wbnoinvd cmpccxadd uintr lwp pconfig ptwrite hreset prefetchi sm3 sm4 \
-    sha512 rao_int";
+    fpu tsc cx8 cmov clflush mmx fxsr sse sse2 syscall mmxext rdtscp lm 3dnowext 3dnow pni \
+    pclmulqdq ssse3 fma cx16 sse4_1 sse4_2 movbe popcnt aes xsave f16c rdrand lahf_lm abm sse4a \
+    misalignsse 3dnowprefetch xop fma4 tbm fsgsbase bmi1 hle bmi2 rtm mpx rdseed adx clflushopt \
+    clwb sha_ni xsaveopt xsavec xgetbv1 clzero gfni vaes vpclmulqdq rdpid rdpru movdiri movdir64b \
+    pku ospke waitpkg serialize cldemote enqcmd user_shstk monitorx mwaitx wbnoinvd cmpccxadd \
+    uintr lwp pconfig ptwrite hreset prefetchi sm3 sm4 sha512 rao_int";
 /// Name prefixes of families of x86 CPU flags whose instructions user space can use.
 const FAMILIES: &[&str] = &["avx", "amx"];
 

@@ -111,11 +111,17 @@ pub mod optional {
     struct DurationString(#[serde(with = "duration")] Duration);
 
     /// Serializes an optional duration as a string such as `1m 30s`.
+    ///
+    /// # Errors
+    /// Returns only the serializer's own errors: every duration has a text form.
     pub fn serialize<S: Serializer>(value: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
         value.map(DurationString).serialize(to)
     }
 
     /// Deserializes an optional duration from a string such as `1m 30s`.
+    ///
+    /// # Errors
+    /// Fails if the value is neither null nor a string with a valid duration.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
         Ok(Option::<DurationString>::deserialize(from)?.map(|item| item.0))
     }

@@ -1,7 +1,8 @@
 //! Rolling maintenance: drains, patches and reboots the machines, one at a time.
 //!
 //! ```text
-//! for each node:  Waiting -> Draining -> Connections -> Command -> Rebooting -> Recovering -> Returning
+//! for each node:
+//!   Waiting -> Draining -> Connections -> Command -> Rebooting -> Recovering -> Returning
 //! ```
 
 use std::collections::BTreeSet;

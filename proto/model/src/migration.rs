@@ -1,9 +1,11 @@
 //! Live migrations: the replicated record of a task's migration between two nodes.
 //!
 //! ```text
-//! Requested -> Reserved -> Prepared -> PreCopy -> Converged -> Frozen -> Restored -> Committed -> Resumed -> (Filled) -> Cleaned
-//!     |           |           |           |           |           |          |
-//!     +-----------+-----------+-----------+-----------+-----------+----------+-> Aborted
+//! Requested -> Reserved -> Prepared -> PreCopy -> Converged -> Frozen -> Restored -> Committed
+//!     |           |           |           |           |           |          |           |
+//!     +-----------+-----------+-----+-----+-----------+-----------+----------+           v
+//!                                   v                            Cleaned <- (Filled) <- Resumed
+//!                                Aborted
 //! ```
 //!
 //! `Committed` and `Aborted` are mutually exclusive: the first such entry in the Raft log wins, and

@@ -40,7 +40,13 @@ impl From<wire::CheckpointFile> for CheckpointFile {
 
 impl From<CheckpointStats> for wire::CheckpointStats {
     fn from(
-        CheckpointStats { memory_bytes, content_bytes, freeze_us, took_us, had_locks }: CheckpointStats,
+        CheckpointStats {
+            memory_bytes,
+            content_bytes,
+            freeze_us,
+            took_us,
+            had_locks,
+        }: CheckpointStats,
     ) -> Self {
         wire::CheckpointStats {
             memory_bytes,
@@ -54,7 +60,13 @@ impl From<CheckpointStats> for wire::CheckpointStats {
 
 impl From<wire::CheckpointStats> for CheckpointStats {
     fn from(
-        wire::CheckpointStats { memory_bytes, content_bytes, freeze, duration, had_locks }: wire::CheckpointStats,
+        wire::CheckpointStats {
+            memory_bytes,
+            content_bytes,
+            freeze,
+            duration,
+            had_locks,
+        }: wire::CheckpointStats,
     ) -> Self {
         CheckpointStats {
             memory_bytes,

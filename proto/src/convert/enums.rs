@@ -22,7 +22,8 @@ macro_rules! enums {
             type Error = ValidationError;
             fn try_from(value: $wire) -> Result<Self, ValidationError> {
                 match value {
-                    <$wire>::Unspecified => Err(ValidationError::field(stringify!($wire), "is required")),
+                    <$wire>::Unspecified =>
+                        Err(ValidationError::field(stringify!($wire), "is required")),
                     $(enums!(@ $wire, $variant $($renamed)?) => Ok(Self::$variant)),+
                 }
             }
@@ -42,10 +43,13 @@ enums! {
     health::Scheme = v1::Scheme { Http, Https }
     image::PullPolicy = v1::PullPolicy { IfNotPresent, Always, Never }
     job::ConcurrencyPolicy = v1::ConcurrencyPolicy { Forbid, Replace }
-    maintenance::MaintenancePhase = v1::MaintenancePhase { Running, Paused, Failed, Completed, Canceled }
+    maintenance::MaintenancePhase = v1::MaintenancePhase {
+        Running, Paused, Failed, Completed, Canceled
+    }
     migration::FreezeTrigger = internal::FreezeTrigger { WhenReady, Wait, Now }
     migration::MigrationPhase = v1::MigrationPhase {
-        Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed, Resumed, Filled, Cleaned, Aborted
+        Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored,
+        Committed, Resumed, Filled, Cleaned, Aborted
     }
     migration::Side = v1::Side { Source, Target }
     migration::DirtyTracking = v1::DirtyTracking { None, SoftDirty, WriteProtect }
@@ -55,7 +59,9 @@ enums! {
     secret::SecretKind = internal::SecretKind { Secret, Config, Registry }
     spec::Egress = v1::Egress { All, None }
     spec::MigrationFallback = v1::MigrationFallback { None, Restart }
-    spec::MigrationMode = v1::MigrationMode { Auto, PreCopy = Precopy, StopCopy = Stopcopy, PostCopy = Postcopy, Never }
+    spec::MigrationMode = v1::MigrationMode {
+        Auto, PreCopy = Precopy, StopCopy = Stopcopy, PostCopy = Postcopy, Never
+    }
     spec::NodeLossPolicy = v1::NodeLossPolicy { Restart, Wait, Restore }
     spec::OnTimeout = v1::OnTimeout { Cancel, Force, PostCopy = Postcopy }
     spec::Protocol = v1::Protocol { Tcp, Udp }
@@ -65,7 +71,9 @@ enums! {
     spec::Verification = v1::Verification { State, Contents }
     spec::WorkloadKind = v1::WorkloadType { Service, Daemon, Job, Cron }
     task::DesiredState = v1::DesiredState { Run, Stop }
-    task::TaskPhase = v1::TaskPhase { Pending, Preparing, Running, BackOff, Stopping, Exited, Failed, Stopped, Unknown }
+    task::TaskPhase = v1::TaskPhase {
+        Pending, Preparing, Running, BackOff, Stopping, Exited, Failed, Stopped, Unknown
+    }
     update::OnFailure = v1::OnFailure { Rollback, Pause }
     update::UpdateOrder = v1::UpdateOrder { StopFirst, StartFirst }
 }

@@ -1,4 +1,5 @@
-//! The reasons of the API's errors. Programs rely on them, so a reason's name, code and meaning never change.
+//! The reasons of the API's errors. Programs rely on them, so a reason's name, code and meaning
+//! never change.
 
 use tonic::Code;
 

@@ -6,7 +6,8 @@
 //! ```text
 //! capacity     fit a pending task by migrating others, or else by preempting lower priorities
 //! rules        migrate a task whose node violates its hard placement rules
-//! relief       migrate a task if that lowers the contention cost by more than the migration's price
+//! relief       migrate a task if that lowers the contention cost by more than the
+//!              migration's price
 //! rules        migrate a task to a preferred node, or to improve spread
 //! consolidate  bring an empty node into use, or empty a node
 //! ```

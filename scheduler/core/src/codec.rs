@@ -50,6 +50,9 @@ pub struct EncodeError {
 
 /// Encodes a command as a Raft log entry, and verifies that it decodes again. An undecodable entry
 /// would stop every scheduler on every start.
+///
+/// # Errors
+/// Fails if the command can't be written as JSON or read back, which indicates a bug.
 pub fn encode_command(command: &Command) -> Result<Vec<u8>, EncodeError> {
     let what = "a command";
     let bytes = encode(what, command)?;
@@ -60,26 +63,41 @@ pub fn encode_command(command: &Command) -> Result<Vec<u8>, EncodeError> {
 }
 
 /// Encodes a command for the leader, which refuses one that it can't decode.
+///
+/// # Errors
+/// Fails if the command can't be written as JSON, which indicates a bug.
 pub fn encode_forwarded(command: &Command) -> Result<Vec<u8>, EncodeError> {
     encode("a command", command)
 }
 
 /// Decodes a command from a Raft log entry.
+///
+/// # Errors
+/// Fails if `bytes` is empty, has another [`VERSION`], or isn't the JSON of a command.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, DecodeError> {
     decode("a command", bytes)
 }
 
 /// Encodes a command's result for the scheduler that forwarded the command.
+///
+/// # Errors
+/// Fails if the result can't be written as JSON, which indicates a bug.
 pub fn encode_result(result: &OpResult) -> Result<Vec<u8>, EncodeError> {
     encode("a command's result", result)
 }
 
 /// Decodes a command's result as received from the leader.
+///
+/// # Errors
+/// Fails if `bytes` is empty, has another [`VERSION`], or isn't the JSON of a result.
 pub fn decode_result(bytes: &[u8]) -> Result<OpResult, DecodeError> {
     decode("a command's result", bytes)
 }
 
 /// Encodes the whole replicated state as a Raft snapshot.
+///
+/// # Errors
+/// Fails if the state can't be written as JSON or compressed, which indicates a bug.
 pub fn encode_state(state: &State) -> Result<Vec<u8>, EncodeError> {
     encode_tables(state.tables())
 }
@@ -96,6 +114,9 @@ fn compress(tables: &StateTables) -> io::Result<Vec<u8>> {
 }
 
 /// Decodes the replicated state from a Raft snapshot.
+///
+/// # Errors
+/// Fails if `bytes` is empty, has another [`VERSION`], or isn't the compressed JSON of a state.
 pub fn decode_state(bytes: &[u8]) -> Result<State, DecodeError> {
     let json = zstd::decode_all(strip_version(STATE, bytes)?)
         .map_err(|cause| DecodeError::Shape { what: STATE, cause: serde_json::Error::io(cause) })?;

@@ -95,6 +95,10 @@ pub struct RaftReplica {
 
 impl RaftReplica {
     /// Creates a Raft replica from its persisted data, which is empty on the first start.
+    ///
+    /// # Errors
+    /// Fails if the stored data can't be decoded, has a cluster version that is too new, or
+    /// contradicts `config`, or if raft-rs rejects the configuration.
     pub fn new(
         config: RaftConfig,
         stored: Recovered,
@@ -358,6 +362,10 @@ impl RaftReplica {
 
     /// Starts a linearizable read (Raft ReadIndex). The state may be read once later [`Effects`]
     /// confirm that this voter is still the leader.
+    ///
+    /// # Errors
+    /// `NotLeader` on a follower or candidate, and `NotReady` on a leader that can't serve yet or
+    /// is handing over its leadership.
     pub fn read_index(&mut self) -> Result<Ticket, SubmitError> {
         self.check_leader()?;
         let ticket = self.ticket();

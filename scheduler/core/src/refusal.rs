@@ -86,7 +86,10 @@ pub enum Refusal {
     )]
     ClusterFull,
     /// A command is too large, or rewrites too much.
-    #[error("the request writes more than the fixed limit of {} MiB; apply fewer objects at once", COMMAND_BYTES_MAX >> 20)]
+    #[error(
+        "the request writes more than the fixed limit of {} MiB; apply fewer objects at once",
+        COMMAND_BYTES_MAX >> 20
+    )]
     CommandTooLarge,
     /// One or more fields failed validation.
     #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
@@ -103,7 +106,10 @@ pub enum Refusal {
         current: String,
     },
     /// At least one step of a transaction was refused, so none was applied.
-    #[error("{}", .refusals.iter().map(|(_, refusal)| refusal.to_string()).collect::<Vec<_>>().join("; "))]
+    #[error(
+        "{}",
+        .refusals.iter().map(|(_, refusal)| refusal.to_string()).collect::<Vec<_>>().join("; ")
+    )]
     Transaction {
         /// Every refused step: its index in the transaction, counted from zero, and the reason.
         refusals: Vec<(usize, Refusal)>,
@@ -200,7 +206,10 @@ pub enum Refusal {
         tally: String,
     },
     /// The migration is already committed or aborted.
-    #[error("migration {id} can no longer be canceled: it is already {}", format!("{phase:?}").to_lowercase())]
+    #[error(
+        "migration {id} can no longer be canceled: it is already {}",
+        format!("{phase:?}").to_lowercase()
+    )]
     MigrationDecided { id: MigrationId, phase: MigrationPhase },
     #[error("checkpoint {name} not found")]
     UnknownCheckpoint { name: CheckpointName },

@@ -292,7 +292,10 @@ impl State {
         self.upcoming.contains(name)
     }
 
-    /// Returns a workload, or the refusal for a command that names an unknown one.
+    /// Returns the workload that a command names.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownWorkload`] if there is none.
     pub fn require_workload(&self, name: &WorkloadName) -> Result<&Workload, Refusal> {
         self.workload(name).ok_or_else(|| Refusal::UnknownWorkload { name: name.clone() })
     }
@@ -319,7 +322,10 @@ impl State {
         self.tables.tasks.get(id).map(Arc::as_ref)
     }
 
-    /// Returns a task, or the refusal for a command that names an unknown one.
+    /// Returns the task that a command names.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownTask`] if there is none.
     pub fn require_task(&self, id: &TaskId) -> Result<&Task, Refusal> {
         self.task(id).ok_or_else(|| Refusal::UnknownTask { task: id.clone() })
     }
@@ -444,7 +450,10 @@ impl State {
         self.tables.nodes.get(name)
     }
 
-    /// Returns a node, or the refusal for a command that names an unknown one.
+    /// Returns the node that a command names.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownNode`] if there is none.
     pub fn require_node(&self, name: &NodeName) -> Result<&Node, Refusal> {
         self.node(name).ok_or_else(|| Refusal::UnknownNode { node: name.clone() })
     }
@@ -533,7 +542,10 @@ impl State {
         self.tables.volumes.records().get(id)
     }
 
-    /// Returns a volume, or the refusal for a command that names an unknown one.
+    /// Returns the volume that a command names.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownVolume`] if there is none.
     pub fn require_volume(&self, id: &VolumeId) -> Result<&Volume, Refusal> {
         self.volume(id).ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })
     }

@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! join token --join--> idle --connects--> enrolled --node is deleted--> idle
-//!                                             '--revoke, or another machine takes the name--> revoked
+//!                                             '--revoke, or another machine--> revoked
+//!                                                takes the name
 //! ```
 //!
 //! Only an enrolled node, which `get nodes` shows, outlives its certificate.

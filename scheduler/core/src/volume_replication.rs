@@ -6,9 +6,12 @@
 //! moved as a whole.
 //!
 //! ```text
-//! no replica -> being created -> complete, lagging <-> in sync (no task writes) -> becomes the primary (drain, move)
-//!                    ^                  |  '-> becomes the primary (failover, within maxLag or by a user)
-//!                    '------------------'  new node chosen: the old replica is kept until the new one is complete
+//! no replica -> being created -> complete, lagging <-> in sync (no task writes)
+//!                    ^                  |  |              '-> becomes the primary (drain, move)
+//!                    |                  |  '-> becomes the primary (failover, within maxLag or
+//!                    |                  |      by a user)
+//!                    '------------------'
+//!                    new node chosen: the old replica is kept until the new one is complete
 //! ```
 
 use std::time::Duration;
@@ -47,7 +50,11 @@ pub enum FailoverBlocker {
     #[error("the replica on {node} may lack the last {} of writes", format_duration(*lag))]
     NeedsConsent { node: NodeName, lag: Duration },
     /// The replication lag exceeds the workload's `maxLag`.
-    #[error("the replica on {node} is {} behind, which exceeds maxLag ({})", format_duration(*lag), format_duration(*max_lag))]
+    #[error(
+        "the replica on {node} is {} behind, which exceeds maxLag ({})",
+        format_duration(*lag),
+        format_duration(*max_lag)
+    )]
     TooFarBehind {
         /// The node that holds the lagging volume replica.
         node: NodeName,
@@ -255,8 +262,11 @@ impl<'a> VolumeGroup<'a> {
         self.state.epoch_grants().lease_ms(&self.first().id.task)
     }
 
-    /// Returns the volume replica that this volume group's task can fail over to automatically, or
-    /// the reason why there is none.
+    /// Returns the volume replica that this volume group's task can fail over to automatically.
+    ///
+    /// # Errors
+    /// Returns the first blocker: the primary's node isn't lost, no complete volume replica is on a
+    /// ready node, its lag exceeds `maxLag`, or losing writes needs a user's consent.
     pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
         let ended_ms = self
             .last_write_ms()

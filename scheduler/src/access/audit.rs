@@ -108,6 +108,11 @@ impl AuditLog {
         Ok(AuditLog { dir, appends })
     }
 
+    /// Timestamps an entry, and waits until it is written to today's file. Doesn't sync.
+    ///
+    /// # Errors
+    /// [`AppendError::Quota`] if the entry would exceed its user's daily quota, and
+    /// [`AppendError::Io`] if the file can't be written or the writer has exited.
     pub async fn append(&self, entry: Entry, quota: Quota) -> Result<(), AppendError> {
         let (done, appended) = oneshot::channel();
         // If the writer has ended, this drops `done`.

@@ -102,12 +102,18 @@ impl Caller {
     }
 
     /// Checks that the user may make the call, in at least one namespace.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`, naming the role that the call requires.
     pub fn check_call(&self) -> Result<(), Status> {
         self.require(self.claim.right, None, &format!("call {}", self.claim.call))
     }
 
     /// Checks that the user may make the call about `object`. One that is in no namespace takes a
     /// cluster-wide role.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`, naming the object and the role that the call requires.
     pub fn check_object(&self, object: &str, namespace: Option<&str>) -> Result<(), Status> {
         let Right::Namespace(role) = self.claim.right else { return Ok(()) };
         let right = if namespace.is_some() { self.claim.right } else { Right::Cluster(role) };
@@ -115,6 +121,9 @@ impl Caller {
     }
 
     /// Checks that the user has `right`, which `action` needs.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`, naming `action` and the missing right.
     pub fn require(
         &self,
         right: Right,
@@ -155,6 +164,10 @@ impl Caller {
     }
 
     /// Checks that the user still has all that the call was admitted with.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED` if the credential is no longer accepted, and `PERMISSION_DENIED` if the
+    /// user has lost a role.
     pub fn recheck(&self) -> Result<(), Status> {
         let Identity { name, spec, .. } = identify(&self.cluster, &self.claim.credential)?;
         if spec.includes(&self.identity.spec) {
@@ -164,6 +177,9 @@ impl Caller {
     }
 
     /// Like [`Caller::recheck`], after a read barrier.
+    ///
+    /// # Errors
+    /// Fails like [`Caller::recheck`], and then doesn't mark the call as confirmed.
     pub fn confirm(&self) -> Result<(), Status> {
         self.recheck().inspect(|()| self.is_confirmed.store(true, Ordering::Relaxed))
     }
@@ -183,7 +199,8 @@ impl Caller {
         loop {
             // Both arms only wait.
             tokio::select! {
-                () = &mut stale, if self.claim.credential != Credential::Socket => return self.cluster.not_leader(),
+                () = &mut stale, if self.claim.credential != Credential::Socket =>
+                    return self.cluster.not_leader(),
                 () = tokio::time::sleep(RECHECK_INTERVAL) => {}
             }
             if let Err(status) = self.recheck() {

@@ -114,7 +114,10 @@ impl Share {
     pub fn count_as_heavy(&mut self) -> Result<(), Status> {
         if self.heavy_call.is_none() {
             let permit = self.account.heavy_calls.clone().try_acquire_owned().map_err(|_| {
-                Reason::Overloaded.status(format!("a user may have {HEAVY_CALLS_MAX} large requests, copies and exports at once; retry later"))
+                Reason::Overloaded.status(format!(
+                    "a user may have {HEAVY_CALLS_MAX} large requests, copies and exports at \
+                     once; retry later"
+                ))
             })?;
             self.heavy_call = Some(permit);
         }

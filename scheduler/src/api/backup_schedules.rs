@@ -23,7 +23,8 @@ impl BackupScheduleService for Api {
     reads! {
         get_backup_schedule(GetBackupScheduleRequest) -> BackupSchedule,
         list_backup_schedules(ListBackupSchedulesRequest) -> ListBackupSchedulesResponse,
-        watch_backup_schedules(WatchBackupSchedulesRequest) -> WatchBackupSchedulesResponse in WatchBackupSchedulesStream,
+        watch_backup_schedules(WatchBackupSchedulesRequest)
+            -> WatchBackupSchedulesResponse in WatchBackupSchedulesStream,
         wait_backup_schedule(WaitBackupScheduleRequest) = "Ready"
     }
 

@@ -39,7 +39,8 @@ impl CheckpointService for Api {
     reads! {
         get_checkpoint(GetCheckpointRequest) -> Checkpoint,
         list_checkpoints(ListCheckpointsRequest) -> ListCheckpointsResponse,
-        watch_checkpoints(WatchCheckpointsRequest) -> WatchCheckpointsResponse in WatchCheckpointsStream,
+        watch_checkpoints(WatchCheckpointsRequest)
+            -> WatchCheckpointsResponse in WatchCheckpointsStream,
         wait_checkpoint(WaitCheckpointRequest) = "Ready"
     }
 

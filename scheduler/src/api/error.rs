@@ -153,6 +153,9 @@ pub fn parse_field<T: FromStr<Err: Display>>(text: &str, field: &str) -> Result<
 }
 
 /// Parses an optional request field. An empty string means `None`.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`, naming `field`, if the text doesn't parse.
 pub fn parse_optional<T: FromStr<Err: Display>>(
     text: &str,
     field: &str,
@@ -166,6 +169,9 @@ pub fn invalid(field: &str, problem: impl Into<String>) -> Status {
 }
 
 /// Rejects a request if validation found any invalid fields.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` with all the violations.
 pub fn check_violations(violations: Vec<Violation>) -> Result<(), Status> {
     if violations.is_empty() { Ok(()) } else { Err(ValidationError { violations }.into()) }
 }
@@ -176,6 +182,9 @@ pub fn no_node(message: impl Into<String>) -> Status {
 }
 
 /// Unwraps a field that has no default.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`, naming `field`, if it is missing.
 pub fn required<T>(value: Option<T>, field: &str) -> Result<T, Status> {
     value.ok_or_else(|| invalid(field, "is required"))
 }

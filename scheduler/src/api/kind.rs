@@ -541,27 +541,44 @@ macro_rules! reads {
     ) => {
         type $Stream = $crate::api::stream::ResponseStream<wire::$Message>;
 
-        reads!(@ $get($Get) -> wire::$kind, async |api: &Api, request: wire::$Get| api.get(&request.name).await);
+        reads!(
+            @ $get($Get) -> wire::$kind,
+            async |api: &Api, request: wire::$Get| api.get(&request.name).await
+        );
 
         reads!(@ $list($List) -> wire::$Page, async |api: &Api, request: wire::$List| {
-            let selection = $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?.restrict(api)?;
-            let page = api.list(selection, (request.page_size, &request.page_token), request.allow_stale);
+            let selection =
+                $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?
+                    .restrict(api)?;
+            let page =
+                api.list(selection, (request.page_size, &request.page_token), request.allow_stale);
             let (items, next_page_token, index) = page.await?;
             Ok(tonic::Response::new(wire::$Page { items, next_page_token, index }))
         });
 
         reads!(@ $watch($Watch) -> Self::$Stream, async |api: &Api, request: wire::$Watch| {
-            let selection = $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?.restrict(api)?;
-            let message = |event: wire::WatchEventType, object, index| wire::$Message { r#type: event.into(), object, index };
+            let selection =
+                $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?
+                    .restrict(api)?;
+            let message = |event: wire::WatchEventType, object, index| wire::$Message {
+                r#type: event.into(),
+                object,
+                index,
+            };
             api.watch(selection, request.after_index, message).await
         });
 
         $(reads!(@ $wait($Wait) -> wire::$kind, async |api: &Api, request: wire::$Wait| {
-            let condition = if request.condition.is_empty() { $default } else { &request.condition };
-            api.wait(&request.name, condition, request.timeout, |_, condition| condition.into()).await
+            let condition =
+                if request.condition.is_empty() { $default } else { &request.condition };
+            api.wait(&request.name, condition, request.timeout, |_, condition| condition.into())
+                .await
         });)?
     };
-    (@ $call:ident($Request:ident) -> $Response:ty, async |$api:ident: &Api, $request:ident: $type:ty| $body:expr) => {
+    (
+        @ $call:ident($Request:ident) -> $Response:ty,
+        async |$api:ident: &Api, $request:ident: $type:ty| $body:expr
+    ) => {
         fn $call<'api: 'call, 'call>(
             &'api self,
             request: tonic::Request<$type>,

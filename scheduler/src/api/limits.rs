@@ -20,6 +20,10 @@ const HEADER_BYTES: usize = 5;
 
 /// Checks the calls whose requests have lists of messages. Those of other callers than users are
 /// refused unread later.
+///
+/// # Errors
+/// Returns the response to send: `OUT_OF_RANGE` if the body is incomplete or too large, and
+/// `INVALID_ARGUMENT` if it has too many parts or isn't one valid, uncompressed message.
 pub async fn check_request(request: Request) -> Result<Request, Response> {
     let count = match request.uri().path() {
         _ if request.extensions().get::<Arc<Caller>>().is_none() => return Ok(request),

@@ -29,7 +29,8 @@ impl MigrationService for Api {
     reads! {
         get_migration(GetMigrationRequest) -> Migration,
         list_migrations(ListMigrationsRequest) -> ListMigrationsResponse,
-        watch_migrations(WatchMigrationsRequest) -> WatchMigrationsResponse in WatchMigrationsStream,
+        watch_migrations(WatchMigrationsRequest)
+            -> WatchMigrationsResponse in WatchMigrationsStream,
         wait_migration(WaitMigrationRequest) = "Succeeded"
     }
 

@@ -123,10 +123,13 @@ impl Api {
 
         let answers = join_all(backup.nodes().values().take(NODES_ASKED).map(has_other_ca)).await;
         match answers.into_iter().flatten().next() {
-Some(node) => Err(Reason::RecoveryRefused.status(format!("this scheduler's cluster key hasn't signed the certificate of {node}; set the scheduler up with the \
-                 newest key, or stop the agents if that is lost (docs/recovery.md)"))),
-None => Ok(()),
-}
+            Some(node) => Err(Reason::RecoveryRefused.status(format!(
+                "this scheduler's cluster key hasn't signed the certificate of {node}; set the \
+                 scheduler up with the newest key, or stop the agents if that is lost \
+                 (docs/recovery.md)"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Refuses the backup of a cluster that none of the connecting nodes belongs to.

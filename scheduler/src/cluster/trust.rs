@@ -2,8 +2,10 @@
 //! cluster key.
 //!
 //! ```text
-//! rotation starts -> every scheduler saves the new key -> daemons trust both CAs, and get certificates from the new
-//!                 -> rotation finishes: the old CA is dropped -> the leader encrypts the secrets with the new key
+//! rotation starts -> every scheduler saves the new key
+//!                 -> daemons trust both CAs, and get certificates from the new
+//!                 -> rotation finishes: the old CA is dropped
+//!                 -> the leader encrypts the secrets with the new key
 //! ```
 //!
 //! A node that misses a rotation recognizes the schedulers by their cross-signed CA, and they
@@ -58,6 +60,9 @@ impl Renewer {
     }
 
     /// Returns what the daemon must be sent now, if anything.
+    ///
+    /// # Errors
+    /// `INTERNAL` if a certificate is due and can't be issued. The next call tries again.
     pub fn next(&mut self, cluster: &Cluster) -> Result<Option<Renewal>, Status> {
         let key = cluster.vault().key();
         let time_ms = cluster.now_ms();
@@ -107,6 +112,9 @@ fn oldest_trusted(state: &State, newest: u32) -> u32 {
 }
 
 /// Issues this scheduler's certificate. It and its key never leave memory.
+///
+/// # Errors
+/// Fails if the private key can't be generated, or the certificate can't be signed.
 pub fn own_credentials(config: &Config, vault: &Vault) -> anyhow::Result<Credentials> {
     let subject = CertificateSubject::new(Peer::Scheduler(config.id), config.certificate_lifetime);
     Ok(vault
@@ -116,6 +124,10 @@ pub fn own_credentials(config: &Config, vault: &Vault) -> anyhow::Result<Credent
 
 /// Updates this scheduler's credentials, and returns the loop that keeps them and its cluster key
 /// current.
+///
+/// # Errors
+/// Fails if `credentials` has no certificate, or if the first renewal fails. The loop logs later
+/// failures and retries.
 pub fn renew_own(
     cluster: Cluster,
     credentials: Credentials,

@@ -59,6 +59,10 @@ impl From<VaultError> for Status {
 }
 
 impl Vault {
+    /// Reads the cluster key from `file`, and derives the keys for secrets from it.
+    ///
+    /// # Errors
+    /// Fails if the file is missing, unreadable or not a cluster key.
     pub fn load(file: &Path) -> anyhow::Result<Vault> {
         let key = ClusterKey::load(file)
             .context("key_file: a scheduler needs the cluster key (docs/schedulers.md)")?;
@@ -72,6 +76,9 @@ impl Vault {
     /// Encrypts the values of a secret with the key in use. A value that `state` already has keeps
     /// its fingerprint, which may be from an earlier key, so that applying it again restarts
     /// nothing.
+    ///
+    /// # Errors
+    /// Fails if this scheduler's `cluster.key` lacks the key that `state` says is in use.
     pub fn seal(
         &self,
         state: &State,
@@ -94,6 +101,11 @@ impl Vault {
         entries.iter().map(seal).collect()
     }
 
+    /// Decrypts the values of a secret, each with the key that has encrypted it.
+    ///
+    /// # Errors
+    /// Fails for the first value whose key this scheduler lacks, or whose ciphertext is corrupt or
+    /// belongs to another path.
     pub fn open(&self, id: &SecretId, values: &SealedValues) -> Result<SecretEntries, VaultError> {
         let keys = self.keys();
         values
@@ -104,6 +116,9 @@ impl Vault {
 
     /// Returns the change that encrypts with key `key_number` one version of a secret that earlier
     /// keys have encrypted.
+    ///
+    /// # Errors
+    /// Fails like [`Vault::open`], or if this scheduler lacks key `key_number`.
     pub fn plan_reencrypt(
         &self,
         secret: &Secret,
@@ -128,6 +143,9 @@ impl Vault {
     }
 
     /// Returns the next cluster key, encrypted with the newest one.
+    ///
+    /// # Errors
+    /// Fails if the new CA can't be generated, which needs the system's random number generator.
     pub fn seal_next_key(&self) -> anyhow::Result<SealedValue> {
         let keys = self.keys();
         Ok(keys.seal(keys.cluster.number(), KEY_PATH, keys.cluster.rotated()?.text().as_bytes())?)
@@ -135,6 +153,10 @@ impl Vault {
 
     /// Switches to a key from [`Vault::seal_next_key`] once it is on disk, unless this vault has
     /// it. Blocks.
+    ///
+    /// # Errors
+    /// Fails if `next` doesn't decrypt to a cluster key, or if the file can't be written. The vault
+    /// then keeps its current key.
     pub fn install(&self, next: &SealedValue) -> anyhow::Result<()> {
         let keys = self.keys();
         if next.key_number >= keys.cluster.number() {

@@ -3,7 +3,9 @@
 //! runs at a time.
 //!
 //! ```text
-//! waiting --elected, confirmed by a quorum, admission open--> leading --deposed, or on hold--> waiting
+//! waiting --elected, confirmed by a quorum, admission open--> leading
+//!    ^                                                           |
+//!    '--------------------deposed, or on hold--------------------'
 //! ```
 
 use std::net::SocketAddr;

@@ -6,7 +6,8 @@
 //! of a change doesn't depend on the number of nodes.
 //!
 //! ```text
-//! state, change ring --> map: which addresses moved --> subscribers to notify --> one stream per node
+//! state, change ring --> map: which addresses moved --> subscribers to notify
+//!                                                          '--> one stream per node
 //! ```
 
 mod catalog;
@@ -260,7 +261,8 @@ impl NodeStream {
                     None => return Ok(()),
                 },
                 () = self.wake.notified(), if !has_update => has_update = true,
-                () = CatalogCursor::wait_for_change(&mut self.catalog), if !has_update => has_update = true,
+                () = CatalogCursor::wait_for_change(&mut self.catalog), if !has_update =>
+                    has_update = true,
                 permit = queue.reserve(), if has_update => {
                     let Ok(permit) = permit else { return Ok(()) };
                     has_update = false;

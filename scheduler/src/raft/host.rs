@@ -394,7 +394,8 @@ impl Host {
                     _ => self.handle_inputs(batch.drain(..)),
                 },
                 Some(written) = drafted.recv() => self.finish_snapshot(written)?,
-                Some(event) = links.recv() => report_link_event(&mut self.shared.replica.lock(), event),
+                Some(event) = links.recv() =>
+                    report_link_event(&mut self.shared.replica.lock(), event),
                 _ = clock.tick() => self.shared.replica.lock().tick(),
                 // Yield between turns to process ticks and peer messages. Otherwise followers would
                 // miss a busy leader's heartbeats.

@@ -24,6 +24,10 @@ pub struct StagedSnapshot {
 impl StagedSnapshot {
     /// Syncs a Raft snapshot to a temporary file. This can be slow, and may run on another
     /// thread than the one that writes the Raft log.
+    ///
+    /// # Errors
+    /// Fails if the file can't be created, written or synced. A partial file stays until
+    /// [`remove_others`] removes it.
     pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<StagedSnapshot, WalError> {
         let checksum = crc32fast::hash(snapshot);
         let path = directory.join(format!("{PREFIX}{checksum:08x}.new"));
@@ -46,6 +50,10 @@ impl StagedSnapshot {
 
     /// Durably renames the temporary Raft snapshot file to its final name with sequence number
     /// `number`.
+    ///
+    /// # Errors
+    /// Fails if the rename or the directory's sync fails. In the latter case, the file has its
+    /// final name, which may not survive a power loss.
     pub fn commit(self, directory: &Path, number: u64) -> Result<(), WalError> {
         let path = path_of(directory, number);
         std::fs::rename(&self.path, &path)
@@ -55,6 +63,10 @@ impl StagedSnapshot {
 }
 
 /// Reads and verifies the Raft snapshot file with sequence number `number`.
+///
+/// # Errors
+/// Fails if the file can't be read, and with [`WalError::CorruptSnapshot`] if its header or
+/// checksum is wrong.
 pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, WalError> {
     let path = path_of(directory, number);
     let bytes = std::fs::read(&path).map_err(|cause| io_error("read", &path, cause))?;
@@ -71,6 +83,9 @@ fn unpack(bytes: &[u8]) -> Result<Vec<u8>, String> {
 }
 
 /// Removes all Raft snapshot files except the one with sequence number `number`.
+///
+/// # Errors
+/// Fails if the directory can't be listed, or at the first file that can't be removed.
 pub fn remove_others(directory: &Path, number: u64) -> Result<(), WalError> {
     let kept = path_of(directory, number);
     for path in list(directory)?.into_iter().filter(|path| *path != kept) {
@@ -80,6 +95,9 @@ pub fn remove_others(directory: &Path, number: u64) -> Result<(), WalError> {
 }
 
 /// Lists all Raft snapshot files, including temporary ones.
+///
+/// # Errors
+/// Fails if `directory` is missing or unreadable.
 pub fn list(directory: &Path) -> Result<Vec<PathBuf>, WalError> {
     let list = || {
         std::fs::read_dir(directory)?

@@ -100,6 +100,10 @@ pub struct OpenedWal {
 impl Wal {
     /// Atomically creates or replaces the write-ahead log at `path`, with `first` as its only
     /// record.
+    ///
+    /// # Errors
+    /// Fails if the new file can't be written or renamed, which keeps the old log. If only the
+    /// directory's sync fails, a power loss may leave either log.
     pub fn create(path: &Path, first: &[u8]) -> Result<Wal, WalError> {
         let new = path.with_extension("new");
         let open = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new);
@@ -205,6 +209,9 @@ impl Wal {
 }
 
 /// Syncs the parent directory of `path`, which makes the file's directory entry durable.
+///
+/// # Errors
+/// Fails if the directory can't be opened or synced. A power loss may then undo the entry.
 pub fn sync_directory_of(path: &Path) -> Result<(), WalError> {
     let directory = path.parent().unwrap_or(Path::new("/"));
     let synced = File::open(directory).and_then(|file| file.sync_all());

@@ -252,7 +252,13 @@ impl<'a> ServiceGroup<'a> {
             for need in inside {
                 let both = format!("{} and {} are containers of one task", service.name, need.on);
                 if service.runs_to_completion {
-                    report.error(need.node, format!("not supported: {both} because they share a volume or namespace, so the one that runs to completion must start first"));
+                    report.error(
+                        need.node,
+                        format!(
+                            "not supported: {both} because they share a volume or namespace, so \
+                             the one that runs to completion must start first"
+                        ),
+                    );
                 }
             }
         }

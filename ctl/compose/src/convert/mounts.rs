@@ -142,7 +142,11 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             MountSource::HostPath(path) => host_path(cx, mount, &path.to_string_lossy(), to),
             MountSource::Tmpfs => add_tmpfs(mount.node, to),
             MountSource::BuildContext => {
-                cx.report.warn(mount.node, "ignored: the container uses the files copied into its image from this build context; after a change, apply with --build");
+                cx.report.warn(
+                    mount.node,
+                    "ignored: the container uses the files copied into its image from this build \
+                     context; after a change, apply with --build",
+                );
                 Ok(())
             }
         };
@@ -186,7 +190,10 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     }
 
     if is_external(definition)? {
-        return Err(definition.diagnostic("not supported: external volumes, because the service would start with an empty one; remove `external` and copy the data in with `clusterctl cp`"));
+        return Err(definition.diagnostic(
+            "not supported: external volumes, because the service would start with an empty one; \
+             remove `external` and copy the data in with `clusterctl cp`",
+        ));
     }
 
     let mut volume = node.with_keys(&[("name", &name), ("mountPath", mount.target)]);

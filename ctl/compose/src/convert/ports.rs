@@ -115,7 +115,10 @@ fn published(written: &Node, report: &mut Diagnostics) -> Result<Option<RangeInc
             "the port would be exposed to the whole network, not just localhost"
         }
         _ if !address.is_unspecified() => {
-            return Err(written.diagnostic("not supported: ports are published on all addresses of all nodes; remove the host IP to accept this"));
+            return Err(written.diagnostic(
+                "not supported: ports are published on all addresses of all nodes; remove the host \
+                 IP to accept this",
+            ));
         }
         None => "Dray does not assign random host ports",
         Some(ports) => return Ok(Some(ports)),

@@ -6,7 +6,8 @@
 //! renaming a service or adding one that merges two others.
 //!
 //! ```text
-//! delete the workloads involved (volumes stay) -> move the volumes of one task to one node -> attach them -> apply
+//! delete the workloads involved (volumes stay) -> move the volumes of one task to one node
+//!   -> attach them -> apply
 //! ```
 //!
 //! Every step is derived from the cluster state, so the next `apply` completes an interrupted one.

@@ -30,7 +30,8 @@ fn key(name: &str) -> Result<u8, String> {
         ([plain], _) => Ok(*plain),
         (_, Some([letter @ b'@'..=b'_'])) => Ok(letter - b'@'),
         _ => Err(format!(
-            "invalid key {name:?}: must be a single character, or ctrl- followed by a letter or one of @[\\]^_"
+            "invalid key {name:?}: must be a single character, or ctrl- followed by a letter or \
+             one of @[\\]^_"
         )),
     }
 }

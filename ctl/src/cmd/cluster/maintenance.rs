@@ -82,10 +82,20 @@ struct StartArgs {
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     selector: Option<String>,
     /// Time limit for each drain, command and reboot
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "30m")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = humantime::parse_duration,
+        default_value = "30m"
+    )]
     step_timeout: Duration,
     /// Time to wait for external connections that still depend on a drained node
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "5m")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = humantime::parse_duration,
+        default_value = "5m"
+    )]
     connections: Duration,
     /// Go on if connections remain after that time, instead of stopping
     #[arg(long)]
@@ -301,7 +311,8 @@ async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Res
             bail!("the maintenance was canceled after {done} of {all} machines")
         }
         _ => bail!(
-            "the maintenance has stopped after {done} of {all} machines: {}\nrun `clusterctl cluster maintenance resume`, or `cancel`",
+            "the maintenance has stopped after {done} of {all} machines: {}\n\
+             run `clusterctl cluster maintenance resume`, or `cancel`",
             printable(&ended.message, "\n")
         ),
     }

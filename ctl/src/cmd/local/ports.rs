@@ -83,7 +83,8 @@ async fn follow(
         // Cancel-safe: `next` holds no change across an await.
         tokio::select! {
             change = workloads.next() => match change? {
-                WatchEvent::Updated(workload) => drop(published.insert(workload.name().into(), ports(&workload))),
+                WatchEvent::Updated(workload) =>
+                    drop(published.insert(workload.name().into(), ports(&workload))),
                 WatchEvent::Removed(workload) => drop(published.remove(workload.name())),
                 WatchEvent::Restarted => published.clear(),
                 WatchEvent::Synced => {}

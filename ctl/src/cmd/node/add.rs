@@ -150,7 +150,8 @@ async fn join(
     let join = async |token: String| {
         tokio::select! {
             output = machine.clusterctl(&command, &token) => output.map(drop),
-            Err(error) = approve_address(machine.node_name(), settings.address, client) => Err(error),
+            Err(error) = approve_address(machine.node_name(), settings.address, client) =>
+                Err(error),
         }
     };
     with_token(client, token, join).await

@@ -77,5 +77,10 @@ fn node_row(node: &Node) -> Vec<String> {
 
 fn node_view(node: &Node) -> Value {
     let amounts = |amounts: Option<ResourceAmounts>| amounts.as_ref().map(Json::of);
-    json!({ "node": node.name(), "used": amounts(node.used), "reserved": amounts(node.reserved), "capacity": amounts(node.capacity) })
+    json!({
+        "node": node.name(),
+        "used": amounts(node.used),
+        "reserved": amounts(node.reserved),
+        "capacity": amounts(node.capacity),
+    })
 }

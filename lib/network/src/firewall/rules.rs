@@ -137,7 +137,8 @@ fn probes(node: &Node<'_>) -> String {
     });
 
     format!(
-        "table ip dray {{\n    set probed {{ type ipv4_addr; flags dynamic,timeout; timeout 3s; }}{}}}\n",
+        "table ip dray {{\n    set probed {{ type ipv4_addr; flags dynamic,timeout; timeout 3s; }}\
+         {}}}\n",
         chains.concat()
     )
 }

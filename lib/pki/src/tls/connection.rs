@@ -51,6 +51,9 @@ impl Connection {
         self.stream.get_ref().1.alpn_protocol() == Some(PAGE_STREAM)
     }
 
+    /// Returns the remote address of the underlying TCP connection.
+    ///
+    /// # Errors
     /// Fails only if the peer has already disconnected.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.stream.get_ref().0.get_ref().peer_addr()

@@ -101,6 +101,9 @@ impl CertificateFiles {
 
 impl Credentials {
     /// All three arguments are PEM.
+    ///
+    /// # Errors
+    /// Fails if an argument is malformed, or if the certificate isn't for `key`.
     pub fn new(ca: &str, chain: &str, key: &str) -> Result<Credentials, CredentialsError> {
         let own = Own {
             chain: Mutex::new(certify(chain, key)?),
@@ -112,6 +115,9 @@ impl Credentials {
 
     /// Returns credentials without a certificate, for a client that authenticates with a token.
     /// `ca` is PEM.
+    ///
+    /// # Errors
+    /// Fails if `ca` has no certificate, or a malformed one.
     pub fn anonymous(ca: &str) -> Result<Credentials, CredentialsError> {
         Ok(Credentials {
             own: None,
@@ -119,6 +125,11 @@ impl Credentials {
         })
     }
 
+    /// Reads the PEM files, and the revocations next to the certificate if there are any.
+    ///
+    /// # Errors
+    /// [`CredentialsError::Read`] if a file can't be read or the revocations are malformed.
+    /// Otherwise, fails like [`Credentials::new`].
     pub fn load(files: &CertificateFiles) -> Result<Credentials, CredentialsError> {
         let failed = |path: &Path, cause| CredentialsError::Read { path: path.into(), cause };
         let read = |path: &Path| fs::read_to_string(path).map_err(|cause| failed(path, cause));
@@ -136,6 +147,10 @@ impl Credentials {
     }
 
     /// Writes the files that have changed, for their owner only. The certificate is last. Blocks.
+    ///
+    /// # Errors
+    /// [`CredentialsError::Write`] names the first file that can't be written. The files before it
+    /// are already replaced.
     pub fn save(&self, files: &CertificateFiles) -> Result<(), CredentialsError> {
         let Some(own) = &self.own else { return Ok(()) };
         let _saving = own.saving.lock();
@@ -153,6 +168,9 @@ impl Credentials {
     }
 
     /// Applies a renewal, or none of it. Connections to peers that are no longer trusted end.
+    ///
+    /// # Errors
+    /// Fails if a certificate is malformed, or if the new one isn't for this process's key.
     pub fn renew(&self, renewal: &Renewal) -> Result<(), CredentialsError> {
         let trust = trust(&renewal.roots, renewal.revoked_keys.iter().cloned().collect())?;
         if let Some(own) = self.own.as_ref().filter(|_| !renewal.certificate.is_empty()) {

@@ -29,6 +29,10 @@ pub struct CommitOptions {
 impl ImageStore {
     /// Creates a container image from `base` plus `layer`, an uncompressed tar. The new image
     /// inherits the command, environment and user of `base`.
+    ///
+    /// # Errors
+    /// `Archive` if `layer` can't be read or staged, and `Staging` or `Missing` if a blob of `base`
+    /// is gone. Also fails if the new image has too many layers or can't be stored.
     pub fn commit(
         &self,
         base: &Image,
@@ -68,9 +72,11 @@ fn add_layer(configuration: &mut Value, diff_id: &Digest, commit: &CommitOptions
 
     let mut history =
         configuration["history"].as_array().filter(|old| !old.is_empty()).cloned().unwrap_or(blank);
-    history.push(
-        json!({ "created": commit.created, "created_by": commit.created_by, "comment": commit.comment }),
-    );
+    history.push(json!({
+        "created": commit.created,
+        "created_by": commit.created_by,
+        "comment": commit.comment,
+    }));
     configuration["history"] = history.into();
 
     configuration["created"] = json!(commit.created);

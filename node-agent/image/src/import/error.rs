@@ -81,7 +81,10 @@ pub enum ImportError {
     #[error("the image archive contains no image name; specify a name for the image")]
     Nameless,
     /// The archive contains multiple container images, and none matches the requested name.
-    #[error("the image archive contains multiple images, and none is named {wanted} (found: {})", names.join(", "))]
+    #[error(
+        "the image archive contains multiple images, and none is named {wanted} (found: {})",
+        names.join(", ")
+    )]
     Ambiguous {
         wanted: ImageReference,
         /// The container image names found in the archive.

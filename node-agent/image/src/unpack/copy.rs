@@ -13,6 +13,10 @@ impl ImageFiles<'_> {
     /// Copies the contents, owner and mode of the container image's directory `from` to the
     /// directory `to`. Does nothing if the image has no such directory. `to` must have no
     /// concurrent writers.
+    ///
+    /// # Errors
+    /// Fails if a file can't be read or written, or the directory exceeds the default
+    /// `UnpackLimits`. The files copied so far stay in `to`.
     pub fn copy_directory(&self, from: &Path, to: &Path) -> Result<(), LayerError> {
         if !self.metadata(from).is_some_and(|found| found.is_dir()) {
             return Ok(());

@@ -25,6 +25,10 @@ pub(super) struct NewLayer {
 
 /// Builds `copy`, which overlayfs takes for the store's layer that is mounted at `original`. `fill`
 /// gets its empty root.
+///
+/// # Errors
+/// Fails if `original` isn't a layer of the store, `fill` fails, or `copy` can't be created or
+/// sealed. The caller must then unmount and remove `copy`.
 pub fn rebuild_layer(
     original: &Path,
     copy: &LayerDisk,
@@ -41,6 +45,9 @@ pub fn rebuild_layer(
 
 impl ImageStore {
     /// Returns the [`inode_checksum`] of each mounted layer.
+    ///
+    /// # Errors
+    /// Fails only if `layers/` can't be listed. Layers without a readable checksum are skipped.
     pub fn inode_checksums(&self) -> io::Result<BTreeSet<u64>> {
         let layers = std::fs::read_dir(self.layers_dir())?.flatten();
         Ok(layers

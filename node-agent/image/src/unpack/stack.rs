@@ -34,6 +34,10 @@ const IMPLIED_DEPTH_MAX: usize = 32;
 impl ImageStore {
     /// Unpacks a container image if necessary and returns the layer directories of a container's
     /// root file system, lowest first.
+    ///
+    /// # Errors
+    /// Fails as [`Self::unpack`] does, or with `Implied` if the extra top layer for implied
+    /// directories can't be built or mounted.
     pub fn stack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
         let mut layers = dedup_layers(&self.unpack(image, limits)?);
         if layers.iter().skip(1).any(|layer| is_marked(layer, HAS_IMPLIED)) {

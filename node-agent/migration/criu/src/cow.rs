@@ -28,6 +28,10 @@ type Ranks = BTreeMap<(MappingKey, u64), u64>;
 
 /// Patches the CRIU images so that the restore never shares a memory mapping between processes that
 /// map different file offsets. Idempotent.
+///
+/// # Errors
+/// Fails if `images` can't be listed, or an `mm-*.img` is malformed or can't be read or written.
+/// Some images may already be patched.
 pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
     let paths = images_named(images, "mm-")?;
     if paths.len() < 2 {

@@ -11,6 +11,10 @@ use crate::messages::{FileEntry, Memory, file_kind};
 use crate::wire::MalformedMessage;
 
 /// Gives each such executable an open file of its own.
+///
+/// # Errors
+/// Fails if `files.img` or an `mm-*.img` is malformed or can't be read or written. Some images may
+/// already be patched.
 pub fn separate_from_paths(images: &Path) -> Result<(), ImagePatchError> {
     let readable_ids = ImageFile::load(images.join("files.img"))?.edit(add_readable_copies)?;
     if readable_ids.is_empty() {

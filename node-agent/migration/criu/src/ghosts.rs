@@ -36,6 +36,9 @@ pub struct Ghost {
 }
 
 /// Lists the deleted files in the images.
+///
+/// # Errors
+/// Fails if a `ghost-file-*.img` can't be listed or read, or has a malformed name or header.
 pub fn list(images: &Path) -> Result<Vec<Ghost>, ImagePatchError> {
     let read = |path: PathBuf| {
         let mut start = Vec::new();
@@ -73,6 +76,10 @@ fn time(time: &Time<'_>) -> Result<[u64; 2], MalformedMessage> {
 /// Makes all uses of a deleted file refer to one ghost. CRIU makes a ghost for each use if the
 /// inode number has more than 32 bits, as those of an image's files do, and would restore separate
 /// files.
+///
+/// # Errors
+/// Fails if a ghost file or `remap-fpath.img` is unreadable or malformed, or the latter can't be
+/// written. Images without `remap-fpath.img` are not an error.
 pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
     let remaps = images.join("remap-fpath.img");
     if !remaps.exists() {
@@ -97,6 +104,10 @@ pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
 
 /// Replaces a ghost file with stand-ins, one for each use, and returns their suffixes. The
 /// stand-ins must be hard links at `path` plus a suffix, in the container.
+///
+/// # Errors
+/// Fails if `files.img` or `remap-fpath.img` is malformed or can't be read or written. The remaps
+/// may then refer to stand-ins that `files.img` lacks.
 pub fn use_stand_ins(
     images: &Path,
     ghost: &Ghost,

@@ -67,6 +67,9 @@ pub fn container_binds<'a>(
 
 /// Opens a directory for CRIU as a detached mount. With an ordinary descriptor, `..` would reach
 /// the node's whole filesystem.
+///
+/// # Errors
+/// Fails with `ENOENT` if `dir` doesn't exist, and with `EPERM` without `CAP_SYS_ADMIN`.
 pub fn open_detached(dir: &Path) -> io::Result<OwnedFd> {
     Ok(open_tree(CWD, dir, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?)
 }
@@ -110,6 +113,10 @@ impl Jail {
 
     /// Builds CRIU's jail (minimal root filesystem) and enters it with pivot_root(2). Runs between
     /// fork and exec in the child's private mount namespace, so it must not allocate.
+    ///
+    /// # Errors
+    /// Fails if a mount point can't be created, or a mount or pivot_root(2) fails. The node's root
+    /// filesystem may still be reachable then, so the child must not exec.
     pub fn enter(&self) -> io::Result<()> {
         let inert = MountFlags::NOSUID | MountFlags::NODEV;
         // Any directory works as the mount point. Its original contents are visible again after

@@ -7,9 +7,10 @@
 //! syscall:
 //!
 //! ```text
-//! CRIU:    clone3(new user namespace, ...) is skipped -> forks --------------------------------> reaps the helper
-//! helper:                                                joins the namespaces -> clone3(...) -> is killed
-//! init:                                                                          a child of CRIU, as CRIU expects
+//! CRIU:   clone3(new user namespace, ...) is skipped
+//!         -> forks ----------------------------------------> reaps the helper
+//! helper:             joins the namespaces -> clone3(...) -> is killed
+//! init:                                       a child of CRIU, as CRIU expects
 //! ```
 //!
 //! CRIU then writes `uid_map` and `gid_map`. The kernel rejects both writes, because the namespace
@@ -50,6 +51,9 @@ pub struct NamespaceJoiner {
 impl NamespaceJoiner {
     /// Starts ptracing a CRIU process that is waiting in its `pre-restore` hook. `main` is a
     /// process in the namespaces that the restored container must join.
+    ///
+    /// # Errors
+    /// Fails if the tracer thread can't be spawned, or can't attach to CRIU within 10 seconds.
     pub fn start(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<Self> {
         let (sender, steps) = mpsc::channel();
         let trace = move || {
@@ -66,6 +70,10 @@ impl NamespaceJoiner {
 
     /// Confirms that the restored init process has joined the namespaces of the task's main
     /// container. Call this in CRIU's `setup-namespaces` hook.
+    ///
+    /// # Errors
+    /// Fails if a ptrace request or an injected syscall has failed, or CRIU doesn't make the
+    /// expected syscalls within 10 seconds. The kernel kills CRIU when the tracer thread exits.
     pub fn finish(self) -> io::Result<()> {
         self.await_step()?;
         self.thread.join().map_err(|_| io::Error::other("the tracing thread panicked"))

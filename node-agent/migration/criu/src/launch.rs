@@ -66,6 +66,10 @@ impl fmt::Display for CriuVersion {
 impl Criu {
     /// Locates the CRIU binary: the path in `DRAY_CRIU` if set, otherwise the one that Dray has
     /// installed, then `PATH`.
+    ///
+    /// # Errors
+    /// Returns `CriuError::NotFound` if none of these paths is a file. If `DRAY_CRIU` is set, no
+    /// other path is tried.
     pub fn find() -> Result<Self, CriuError> {
         let mut tried = Vec::new();
         for program in candidates() {
@@ -102,6 +106,10 @@ impl Criu {
 
     /// Starts a CRIU process with the given namespaces, cgroups and mounts. The process then waits
     /// for a request.
+    ///
+    /// # Errors
+    /// Returns `CriuSessionError::Os` if the network namespace or a cgroup can't be opened or
+    /// entered, a mount fails, or the binary can't be executed.
     pub fn start(&self, environment: CriuEnvironment) -> Result<CriuSession, CriuSessionError> {
         let mut setup = environment.setup()?;
         setup.mounts.extend(self.cache.mount());
@@ -110,6 +118,10 @@ impl Criu {
 
     /// Starts a CRIU process in `environment`, confined to a minimal root filesystem. The only host
     /// data that it can see are the paths in `binds`.
+    ///
+    /// # Errors
+    /// Returns `CriuSessionError::Os` if a path in `binds` doesn't exist, the jail or `environment`
+    /// can't be set up, or the binary can't be executed in the jail.
     pub fn start_jailed(
         &self,
         environment: CriuEnvironment,

@@ -43,6 +43,10 @@ pub fn inherit_key(key: u64) -> String {
 
 /// Makes the memfds with these keys ([`memfd_key`]) external, and returns the attributes of those
 /// that the images use.
+///
+/// # Errors
+/// Fails if an image is malformed or can't be read or written. The images may then be partly
+/// patched, and a retry doesn't complete them.
 pub fn make_external(
     images: &Path,
     keys: &[u64],

@@ -27,6 +27,9 @@ use crate::sys::ChildMount;
 impl CriuEnvironment {
     /// Hides from CRIU that `init` has called chroot(2), which CRIU refuses because it takes the
     /// container's files and mounts from `/proc/PID`. `view` must outlive the dump.
+    ///
+    /// # Errors
+    /// Fails if the path of `view` contains a NUL byte. Nothing is mounted until CRIU starts.
     pub fn hide_chroot(&mut self, init: i32, view: &MountView) -> io::Result<()> {
         for name in ["root", "mountinfo"] {
             self.mounts
@@ -37,6 +40,9 @@ impl CriuEnvironment {
 
     /// Lets CRIU open the namespaces of `init` from any user namespace. Any symlinks needed for
     /// that are created in `dir`.
+    ///
+    /// # Errors
+    /// Fails if `dir` can't be recreated and filled, or a namespace of `init` can't be opened.
     pub fn expose_namespaces(&mut self, init: i32, dir: &Path) -> io::Result<()> {
         let namespaces = PathBuf::from(format!("/proc/{init}/ns"));
         // The `/proc` files of a non-dumpable process are owned by root of the user namespace of

@@ -8,6 +8,10 @@ use crate::wire::MalformedMessage;
 
 /// Removes the extended registers of all threads. CRIU refuses them on a CPU without XSAVE, even if
 /// they are unused. The caller must have checked that they are.
+///
+/// # Errors
+/// Fails if `images` can't be listed, or a `core-*.img` is malformed or can't be read or written.
+/// Some images may already be patched.
 pub fn remove_xsave(images: &Path) -> Result<(), ImagePatchError> {
     for path in images_named(images, "core-")? {
         ImageFile::load(path)?.edit_each(remove_from)?;

@@ -239,6 +239,10 @@ impl CriuSession {
     }
 
     /// Sends CRIU a request that triggers no notifications, and returns the response.
+    ///
+    /// # Errors
+    /// Fails if CRIU reports a failure, exits without responding, or sends an undecodable response.
+    /// The error has no lines from CRIU's log.
     pub fn call(&mut self, request: &CriuRequest) -> Result<CriuResponse, CriuSessionError> {
         self.run(request, Path::new(""), &mut |_| Ok(()))
     }

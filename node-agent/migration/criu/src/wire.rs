@@ -123,6 +123,11 @@ pub fn skip_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
 }
 
 impl<'a> RawMessage<'a> {
+    /// Splits an encoded message into its fields, without parsing nested messages.
+    ///
+    /// # Errors
+    /// Returns `MalformedMessage::Corrupt` if the message is truncated or invalid, has too many
+    /// fields, or has a fixed-width field or a group.
     pub fn parse(mut rest: &'a [u8]) -> Result<Self, MalformedMessage> {
         let mut fields = Vec::new();
         while !rest.is_empty() && fields.len() < FIELDS_MAX {

@@ -12,12 +12,20 @@ use crate::messages::{Core, Process, ZOMBIE};
 use crate::wire::MalformedMessage;
 
 /// Patches the process tree in CRIU's images. Idempotent.
+///
+/// # Errors
+/// Fails if `pstree.img` is malformed or can't be read or written. A process whose core image is
+/// unreadable or malformed counts as alive.
 pub fn leave_dead_sessions(images: &Path) -> Result<(), ImagePatchError> {
     let is_zombie = |pid| exit_status(images, pid).is_some();
     ImageFile::load(images.join("pstree.img"))?.edit(|tree| patch(tree, is_zombie))
 }
 
 /// Returns the wait(2) status of each zombie in CRIU's images, by its PID in the container.
+///
+/// # Errors
+/// Fails if `pstree.img` is unreadable or malformed. A process whose core image is unreadable or
+/// malformed is left out.
 pub fn exit_statuses(images: &Path) -> Result<BTreeMap<i32, i32>, ImagePatchError> {
     let mut statuses = BTreeMap::new();
     for pid in ImageFile::load(images.join("pstree.img"))?.read_each(Process::pid)? {

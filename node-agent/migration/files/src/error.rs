@@ -40,7 +40,10 @@ pub enum TreeSendError {
     #[error("{path} changed while it was being sent")]
     Changed { path: PathBuf },
     /// The directory tree to send has too many files, or their paths are too long.
-    #[error("directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names", PATHS_BYTES_MAX >> 20)]
+    #[error(
+        "directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names",
+        PATHS_BYTES_MAX >> 20
+    )]
     TooMany,
     #[error("failed to list memory-mapped files")]
     Mapped(#[source] io::Error),
@@ -90,7 +93,10 @@ pub enum TreeApplyError {
     #[error("destination directory {path} is not empty")]
     NotEmpty { path: PathBuf },
     /// The received directory tree has too many files, or their paths are too long.
-    #[error("directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names", PATHS_BYTES_MAX >> 20)]
+    #[error(
+        "directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names",
+        PATHS_BYTES_MAX >> 20
+    )]
     TooMany,
     #[error("received files exceed the limit of {max_bytes} bytes")]
     TooLarge { max_bytes: u64 },

@@ -321,7 +321,8 @@ fn any_record() -> impl Strategy<Value = TreeRecord<'static>> {
     prop_oneof![
         3 => any_entry().prop_map(TreeRecord::Entry),
         1 => path.prop_map(|path| TreeRecord::Remove(Remove { path: path.into() })),
-        1 => (0..99_u64, 0..99_u64).prop_map(|(offset, length)| TreeRecord::Hole(Hole { offset, length })),
+        1 => (0..99_u64, 0..99_u64)
+            .prop_map(|(offset, length)| TreeRecord::Hole(Hole { offset, length })),
         1 => (0..99_u64).prop_map(|offset| TreeRecord::Block(Block { offset, data: b"data" })),
     ]
 }
@@ -336,7 +337,9 @@ proptest! {
     }
 
     #[test]
-    fn random_payloads_do_not_panic(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..64), 0..8)) {
+    fn random_payloads_do_not_panic(
+        payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..64), 0..8)
+    ) {
         let mut bytes = Vec::new();
         let mut writer = FrameWriter::new(&mut bytes);
         payloads.iter().for_each(|payload| writer.write(payload, &[]).unwrap());

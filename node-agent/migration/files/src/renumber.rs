@@ -11,6 +11,9 @@ use std::{fs, thread};
 use crate::{TreeReceiver, TreeSender, TreeState};
 
 /// Lists the inode numbers in a read-only tree, in the order of their paths.
+///
+/// # Errors
+/// Fails if any directory can't be listed or any file can't be inspected. Nothing is skipped.
 pub fn list_inodes(tree: &Path) -> io::Result<Vec<u64>> {
     Ok(inodes_by_path(tree)?.into_values().collect())
 }

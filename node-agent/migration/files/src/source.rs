@@ -75,6 +75,9 @@ pub struct TreeSender {
 
 impl TreeSender {
     /// Opens the directory tree at `path` for a new transfer.
+    ///
+    /// # Errors
+    /// Returns `Read` if `path` can't be opened as a directory.
     pub fn open(path: &Path) -> Result<Self, TreeSendError> {
         let failed = |cause| TreeSendError::Read { what: "open", path: path.to_owned(), cause };
         TreeRoot::open(path).map_err(failed).map(Self::of)
@@ -123,6 +126,10 @@ impl TreeSender {
     /// Sends one file transfer round of a running container like [`TreeSender::send`], but stops
     /// once `should_continue` returns false, possibly in the middle of a large file. The remainder
     /// is deferred to the next round.
+    ///
+    /// # Errors
+    /// Fails if the tree can't be read or transferred, or if writing to `out` fails. The sender is
+    /// unusable afterwards. Stopping early is not an error.
     pub fn send_while(
         &mut self,
         out: impl Write,
@@ -201,6 +208,9 @@ impl TreeSender {
 
     /// Computes content checksums of the whole directory tree, which must not be modified
     /// meanwhile. `prefix` is prepended to each path.
+    ///
+    /// # Errors
+    /// Fails at the first file that can't be read, for example because it was removed meanwhile.
     pub fn checksums(&self, prefix: &str) -> io::Result<dray_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix, self.reservations.is_some())
     }
@@ -213,6 +223,10 @@ impl TreeSender {
     }
 
     /// Estimates what a file transfer round would send now, from file metadata only.
+    ///
+    /// # Errors
+    /// Fails if the tree can't be scanned, or can't be transferred (`TooMany`, for example). The
+    /// sender is unusable afterwards.
     pub fn pending(&mut self) -> Result<PendingFileChanges, TreeSendError> {
         let plan = self
             .scan(TreeState::Live, &MappedFiles::default())

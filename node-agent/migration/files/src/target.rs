@@ -39,6 +39,9 @@ pub struct TreeReceiver {
 impl TreeReceiver {
     /// Prepares to receive a directory tree into `path`, which must be an empty directory. It gets
     /// the owner, mode and extended attributes of the sent tree's root directory.
+    ///
+    /// # Errors
+    /// Returns `NotEmpty` if the directory has entries, and `Io` if it can't be opened or listed.
     pub fn open(path: &Path) -> Result<Self, TreeApplyError> {
         let failed = |what| move |cause| TreeApplyError::Io { what, path: path.to_owned(), cause };
         let root = TreeRoot::open(path).map_err(failed("open"))?;
@@ -77,12 +80,19 @@ impl TreeReceiver {
     }
 
     /// Ends the transfer, and removes what was kept for further rounds.
+    ///
+    /// # Errors
+    /// Returns `Io` if the staging directory in a tmpfs can't be removed, or the root's timestamps
+    /// can't be restored. The transfer has ended even then.
     pub fn finish(&mut self) -> Result<(), TreeApplyError> {
         self.poisoned = true;
         std::mem::replace(&mut self.numbering, Numbering::Any).finish(&self.root)
     }
 
     /// Writes out what has been received, like [`sync`].
+    ///
+    /// # Errors
+    /// Returns the error of syncfs(2), such as `EIO` or `ENOSPC` if writeback has failed.
     pub fn sync(&self) -> io::Result<()> {
         Ok(syncfs(self.root.fd())?)
     }
@@ -102,6 +112,9 @@ impl TreeReceiver {
 
     /// Computes content checksums of the whole received directory tree. `prefix` is prepended to
     /// each path.
+    ///
+    /// # Errors
+    /// Fails at the first file or directory that can't be read.
     pub fn checksums(&self, prefix: &str) -> io::Result<dray_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix, self.keeps_inodes)
     }
@@ -168,6 +181,9 @@ impl TreeReceiver {
 /// Flushes a received directory tree to disk with `syncfs`, so that it survives a power failure.
 /// This writes out all dirty data of the whole file system, so also call it between transfer rounds
 /// to keep the final call short.
+///
+/// # Errors
+/// Fails if `tree` can't be opened, or if writeback fails (`EIO`, `ENOSPC`; see syncfs(2)).
 pub fn sync(tree: &Path) -> io::Result<()> {
     Ok(syncfs(File::open(tree)?)?)
 }

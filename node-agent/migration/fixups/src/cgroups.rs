@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! dump:    container is frozen ─► record cgroups, settings and members ─► dump manifest
-//! restore: create the cgroups ─► CRIU restores all processes in init's ─► move them ─► apply the settings
+//! restore: create the cgroups ─► CRIU restores all processes in init's
+//!          ─► move them ─► apply the settings
 //! ```
 //!
 //! The record is untrusted. It can only do what the container could: nothing is written to its own
@@ -78,6 +79,10 @@ struct Subgroup {
 }
 
 /// Returns a control file whose value keeps the container from migrating, relative to its cgroup.
+///
+/// # Errors
+/// Fails if the container's cgroups can't be listed. A control file that can't be read is returned
+/// as unsupported instead.
 pub fn unsupported(freezer: &Freezer) -> io::Result<Option<PathBuf>> {
     if owner(freezer)?.is_none() {
         return Ok(None);
@@ -112,6 +117,10 @@ fn owner(freezer: &Freezer) -> io::Result<Option<u32>> {
 
 impl CgroupTree {
     /// Records the cgroups of a frozen container.
+    ///
+    /// # Errors
+    /// Fails if a cgroup can't be read, or with `ERANGE` if one of its extended attributes, or
+    /// their list, exceeds 256 bytes.
     pub fn record(freezer: &Freezer) -> io::Result<Self> {
         let Some(root) = owner(freezer)? else { return Ok(Self::default()) };
         let record = |(dir, pids): (PathBuf, Vec<i32>)| {
@@ -136,6 +145,10 @@ impl CgroupTree {
     }
 
     /// Creates the cgroups below a container's, which has no processes yet.
+    ///
+    /// # Errors
+    /// Fails if the container's cgroup isn't delegated to it, the record is invalid, or this node
+    /// lacks a controller. Cgroups that were already created remain.
     pub fn create(&self, freezer: &Freezer) -> Result<(), OsError> {
         if self.0.is_empty() {
             return Ok(());
@@ -166,6 +179,10 @@ impl CgroupTree {
     }
 
     /// Moves the restored processes from init's cgroup to their own, and applies the settings.
+    ///
+    /// # Errors
+    /// Fails if the processes can't be listed, or the kernel rejects a pressure trigger, a move or
+    /// a setting. Earlier changes are not undone.
     pub fn populate(&self, freezer: &Freezer) -> Result<(), OsError> {
         if self.0.is_empty() {
             return Ok(());

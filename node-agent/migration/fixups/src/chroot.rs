@@ -33,6 +33,9 @@ const STALE_LINKS_MAX: usize = 4096;
 
 /// Returns the root directory of a chrooted process if it can't take the stub. It must be in the
 /// writable layer, which nobody else changes.
+///
+/// # Errors
+/// Fails if the root directory or the mounts of a chrooted `init` can't be inspected.
 pub fn unsupported_root(init: i32) -> io::Result<Option<PathBuf>> {
     if !is_chrooted(init) {
         return Ok(None);
@@ -48,6 +51,10 @@ pub fn unsupported_root(init: i32) -> io::Result<Option<PathBuf>> {
 
 /// Creates or repairs the stub, if the frozen init process needs one. A FIFO in it would block CRIU
 /// forever.
+///
+/// # Errors
+/// Returns `Unsupported` for a root that [`unsupported_root`] reports. Also fails if a file,
+/// symlink or mount is in the place of one of the stub's directories. A partial stub may remain.
 pub fn ensure_proc_stub(init: i32) -> io::Result<()> {
     if !is_chrooted(init) {
         return Ok(());
@@ -66,6 +73,10 @@ pub fn ensure_proc_stub(init: i32) -> io::Result<()> {
 }
 
 /// Removes the stub of a frozen init process that will resume, and nothing that isn't part of it.
+///
+/// # Errors
+/// Fails if the root can't be inspected, or a part of the stub can't be removed. A missing part, or
+/// a directory with other files in it, ends the removal without an error.
 pub fn remove_proc_stub(init: i32) -> io::Result<()> {
     if !is_chrooted(init) || unsupported_root(init)?.is_some() {
         return Ok(());

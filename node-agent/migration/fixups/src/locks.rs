@@ -11,7 +11,8 @@
 //!
 //! ```text
 //! dump:    container is frozen ─► record every lock ─► dump manifest
-//! restore: post-restore, nothing has run ─► each process reacquires its missing locks ─► container runs
+//! restore: post-restore, nothing has run ─► each process reacquires its missing locks
+//!          ─► container runs
 //! ```
 //!
 //! After `post-restore`, CRIU closes only its own files in the container's processes. If a lock
@@ -97,6 +98,10 @@ pub enum LockError {
 
 /// Lists every lock that a frozen container's processes hold. Takes about 5 microseconds per open
 /// file, whereas reading `/proc/locks` blocks for 10 ms or more.
+///
+/// # Errors
+/// Returns `TooMany` if the locks exceed the limit for a dump, and `List` or `Os` if the processes
+/// or their descriptors can't be read.
 pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     let mut found = Vec::new();
     for (process, pid) in processes(freezer)? {

@@ -9,7 +9,10 @@
 //! So this module installs an nftables table with one rule in the task's network namespace:
 //!
 //! ```text
-//! chain input { type filter hook input priority 0; iif lo meta l4proto tcp meta mark != 0xc114 drop }
+//! chain input {
+//!     type filter hook input priority 0;
+//!     iif lo meta l4proto tcp meta mark != 0xc114 drop
+//! }
 //! ```
 //!
 //! It sends the netlink messages directly, because running the `nft` binary would add to the freeze
@@ -80,6 +83,10 @@ pub struct LoopbackBlock {
 
 impl LoopbackBlock {
     /// Blocks loopback TCP traffic in the network namespace of `pid`.
+    ///
+    /// # Errors
+    /// Refuses if the namespace can't be entered or the kernel lacks nftables. Nothing is blocked
+    /// then.
     pub fn new(pid: i32) -> Result<Self, HookRefusal> {
         let table = "dray-dump";
         let closed = netlink::namespace_of(pid).and_then(NftSocket::of).and_then(|filter| {

@@ -57,6 +57,10 @@ pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
 
 /// Makes a restored container's sockets immediately resume sending queued data to peers in the same
 /// task.
+///
+/// # Errors
+/// Fails if the processes can't be listed or their sockets can't be duplicated. A socket that can't
+/// be woken is skipped.
 pub fn wake_local_senders(freezer: &Freezer) -> Result<(), SocketError> {
     for pid in freezer.pids().map_err(SocketError::List)? {
         for socket in sockets(pid)? {
@@ -105,12 +109,20 @@ fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), OsErr
 pub struct FdOwner(Option<OwnedFd>);
 
 impl FdOwner {
+    /// Opens a pidfd for the process with host PID `pid`.
+    ///
+    /// # Errors
+    /// Returns the errors of pidfd_open(2), such as `EMFILE`. A process that has exited is no
+    /// error.
     pub fn open(pid: i32) -> io::Result<Self> {
         unless_gone(pidfd(pid)).map(Self)
     }
 
     /// Duplicates a descriptor of the process. Returns `None` if the process has closed it or
     /// exited.
+    ///
+    /// # Errors
+    /// Returns the other errors of pidfd_getfd(2), such as `EPERM` or `EMFILE`.
     pub fn duplicate(&self, fd: i32) -> io::Result<Option<OwnedFd>> {
         self.0.as_ref().map_or(Ok(None), |process| unless_gone(duplicate_fd(process, fd)))
     }

@@ -7,9 +7,12 @@
 //!
 //! ```text
 //! post-dump              record:  which process has which terminal ─► dump manifest
-//! post-setup-namespaces  trace:   init creates all terminals ─► each leader acquires its own before forking
-//!                                 ─► when CRIU opens a new terminal, it gets ours and restores its settings
-//! post-restore           correct: processes release terminals they did not have; foreground groups are set
+//! post-setup-namespaces  trace:   init creates all terminals
+//!                                 ─► each leader acquires its own before forking
+//!                                 ─► when CRIU opens a new terminal, it gets ours
+//!                                    and restores its settings
+//! post-restore           correct: processes release terminals they did not have;
+//!                                 foreground groups are set
 //! ```
 //!
 //! A checkpoint without a controlling terminal skips these restore steps.
@@ -90,6 +93,10 @@ pub enum TerminalError {
 
 /// Returns the terminals of a container that CRIU has just dumped, and adds the terminal
 /// information that CRIU omits to its image files.
+///
+/// # Errors
+/// Returns `Blocked` if a process uses a terminal in a way that can't be restored, `List` or
+/// `Inspect` if the processes can't be read, and `Images` if the images can't be patched.
 pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, TerminalError> {
     if !images::have_terminals(images) {
         return Ok(Vec::new());

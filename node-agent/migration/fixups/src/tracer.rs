@@ -36,6 +36,10 @@ pub struct RestoreTracer {
 impl RestoreTracer {
     /// Starts tracing, unless there is nothing to correct. `zombies` has the wait(2) status of each
     /// zombie. Call this in CRIU's `post-setup-namespaces` hook.
+    ///
+    /// # Errors
+    /// Returns `Terminal` if the terminals' numbers are out of order or too high, and `Trace` if
+    /// the thread can't be started or can't attach to `init`.
     pub fn start(
         init: i32,
         terminals: &[Terminal],
@@ -61,6 +65,10 @@ impl RestoreTracer {
     }
 
     /// Ends the tracing, and completes the terminals. Call this in CRIU's `post-restore` hook.
+    ///
+    /// # Errors
+    /// Fails if tracing has failed, if CRIU hasn't made the expected syscalls (`Mismatch`), or if a
+    /// terminal can't be corrected. The restore must then be aborted.
     pub fn finish(
         self,
         terminals: &[Terminal],

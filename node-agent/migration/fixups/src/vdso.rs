@@ -58,6 +58,9 @@ pub struct VdsoCode {
 
 impl VdsoCode {
     /// Finds the code of a thread's process, by the thread's host ID.
+    ///
+    /// # Errors
+    /// Fails if the thread has exited, or its kernel structs or auxiliary vector can't be read.
     pub fn of(tid: i32) -> io::Result<Self> {
         let current = KernelThread::get(tid)?.vdso()?;
         let auxv =

@@ -32,6 +32,10 @@ const THAW_DURATION: Duration = Duration::from_millis(2);
 
 /// Freezes a container for a dump, waiting for pending vfork(2) calls to finish. An already frozen
 /// container is never thawed.
+///
+/// # Errors
+/// Refuses if the freezer fails or times out, or if threads remain traced. The container may then
+/// be frozen or running.
 pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
     let failed = |error: FreezerError| refusal(&error);
     if freezer.is_frozen().map_err(failed)? {

@@ -37,6 +37,10 @@ struct InterruptedCall {
 }
 
 /// Marks the calls that can be repeated. Call this once `criu` has seized the container's threads.
+///
+/// # Errors
+/// Fails if the threads can't be inspected, or syscall injection into `criu` fails. Some calls may
+/// be marked already, which leaves their threads in a valid state.
 pub fn repeat_interrupted(criu: i32, freezer: &Freezer) -> io::Result<()> {
     let now = Duration::try_from(clock_gettime(ClockId::Monotonic)).map_err(io::Error::other)?;
     let mut calls = Vec::new();
@@ -51,6 +55,9 @@ pub fn repeat_interrupted(criu: i32, freezer: &Freezer) -> io::Result<()> {
 }
 
 /// Returns how a stopped thread can repeat its call on another node. `now` is `CLOCK_MONOTONIC`.
+///
+/// # Errors
+/// Fails if the thread's registers, restart block or pending signals can't be read from the kernel.
 pub fn plan_writes(
     pid: i32,
     thread: KernelThread,

@@ -41,6 +41,10 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
 /// Returns the watched symlinks that lead nowhere. CRIU follows a symlink to restore its watch.
 ///
 /// This searches the overlay's `layers`, because listing its `root` would trigger the watches.
+///
+/// # Errors
+/// Fails if `root` or a layer can't be opened. Watches and subdirectories that can't be read are
+/// skipped.
 pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec<PathBuf>> {
     let overlay = fdinfo_device(stat(root)?.st_dev);
     let watched = distinct(

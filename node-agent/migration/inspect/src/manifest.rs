@@ -95,14 +95,20 @@ impl DumpManifest {
     }
 
     /// Writes the dump manifest (`dray.json`) to the CRIU image directory.
+    ///
+    /// # Errors
+    /// Returns `Os` if the file can't be written, or a mount point's path isn't UTF-8.
     pub fn write(&self, images: &Path) -> Result<(), DumpManifestError> {
         let path = images.join(MANIFEST_FILE);
         let text = serde_json::to_vec(self).context("encode the dump manifest")?;
         Ok(fs::write(&path, text).path_context("write", &path)?)
     }
 
-    /// Reads the dump manifest (`dray.json`) from a CRIU image directory. Fails if it is missing,
-    /// malformed or has an unsupported format version.
+    /// Reads the dump manifest (`dray.json`) from a CRIU image directory.
+    ///
+    /// # Errors
+    /// Returns `Os` if the file is missing or malformed, and `Format` if it has an unsupported
+    /// format version.
     pub fn read(images: &Path) -> Result<Self, DumpManifestError> {
         let path = images.join(MANIFEST_FILE);
         let text = fs::read(&path).path_context("read", &path)?;
@@ -115,6 +121,9 @@ impl DumpManifest {
     }
 
     /// Checks that `provided` contains every mount point that the dumped container needs.
+    ///
+    /// # Errors
+    /// Returns `MountMissing` for the first mount point that `provided` lacks.
     pub fn check_mounts<'a>(
         &self,
         provided: impl IntoIterator<Item = &'a Path>,

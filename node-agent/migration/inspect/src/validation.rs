@@ -79,7 +79,9 @@ macro_rules! require {
     ($condition:expr, $($text:tt)+) => {
         match $condition {
             true => {}
-            false => return Err($crate::validation::ImageValidationError::Forbidden(format!($($text)+))),
+            false => return Err($crate::validation::ImageValidationError::Forbidden(
+                format!($($text)+)
+            )),
         }
     };
 }
@@ -87,6 +89,10 @@ use require;
 
 /// Validates the CRIU images and adds any restrictions they lack. All mounts in `spec` must already
 /// be mounted and populated. Idempotent.
+///
+/// # Errors
+/// Returns `Forbidden` if the images ask for more than `security` allows, and other variants if
+/// they can't be accessed or understood. They may be partly patched, and must not be restored.
 pub fn validate_images(
     spec: &RestoreSpec,
     security: &RestoreSecurityContext,
@@ -111,6 +117,10 @@ pub fn validate_images(
 }
 
 /// Checks only that Dray knows every CRIU image in a directory, and each of their fields.
+///
+/// # Errors
+/// Returns `Forbidden` for an unknown file, `UnknownField` for an unknown field, and `Malformed` or
+/// `Io` for an image that can't be read.
 pub fn check_format(images: &Path) -> Result<(), ImageValidationError> {
     ImageDir::open(images)?.check_fields()
 }

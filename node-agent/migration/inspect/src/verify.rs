@@ -3,8 +3,9 @@
 //!
 //! ```text
 //! source:  CRIU stops all threads ─► inspect ─► snapshot is sent with the CRIU images
-//! target:  CRIU is done, container frozen ─► reapply ─► inspect ─► compare ─┬─ equal: container may run
-//!                                                                           └─ different: restore fails
+//! target:  CRIU is done, container frozen ─► reapply ─► inspect ─► compare
+//!                                                                  ├─ equal: container may run
+//!                                                                  └─ different: restore fails
 //! ```
 //!
 //! Both inspections query the kernel, never CRIU or its images. [`Row`] lists what is compared.
@@ -117,6 +118,10 @@ impl EarlyInspection {
 
     /// Records the process state that CRIU's dump will disturb, then records the rest of the
     /// container's state in the background. CRIU must have stopped all threads.
+    ///
+    /// # Errors
+    /// Returns `Inspect` if the container can't be read, and `Snapshot` if its checksums can't be
+    /// written. [`PendingSnapshot::finish`] reports errors of the background work.
     pub fn finish(self, spec: &DumpSpec) -> Result<PendingSnapshot, VerifyError> {
         // An exiting process isn't frozen and may be gone by now.
         let early = self.0.join().ok().filter(|(container, _)| container.is_current(&spec.freezer));
@@ -146,6 +151,10 @@ impl EarlyInspection {
 impl PendingSnapshot {
     /// Waits until the container's state has been recorded, and writes this verification snapshot
     /// next to the CRIU images.
+    ///
+    /// # Errors
+    /// Returns `Inspect` if the background inspection has failed, `Images` if the sockets in the
+    /// images can't be patched, and `Snapshot` if the file can't be written.
     pub fn finish(self, images: &Path) -> Result<(), VerifyError> {
         let captured = self.0.join().map_err(VerifyError::Inspect)?;
         socket_files::undelete(images, &captured.linked_sockets)?;
@@ -174,6 +183,10 @@ impl SnapshotLoader {
     /// Waits for the process state recorded on the source node to load, and reapplies the parts
     /// that only the restored processes themselves can set. Call this in CRIU's `post-restore`
     /// hook.
+    ///
+    /// # Errors
+    /// Returns `Snapshot` if the recorded state can't be loaded, `Inspect` if the container can't
+    /// be read, and `Reapply` if state can't be set. The container must then not run.
     pub fn finish(
         self,
         init: i32,
@@ -217,6 +230,10 @@ impl RestoreVerifier {
     /// Checks the restored container's sandbox, reapplies the state that CRIU loses, and compares
     /// the container with the state recorded on the source node. CRIU must have finished, and the
     /// container must be frozen.
+    ///
+    /// # Errors
+    /// Returns `Unconfined` if the container exceeds its security context, and `Changed` or
+    /// `Contents` if it differs from the original. After any error, the container must not run.
     pub fn verify(
         &mut self,
         spec: &RestoreSpec,
@@ -267,8 +284,10 @@ impl RestoreVerifier {
             inspection.threads(container)?;
             inspection.finish(container, StdioPipes::default())
         });
-        if matches!(completed, Some(Ok(has)) if !expected.missing_from(&has).any(|one| is_unwanted(&one)))
-        {
+        if matches!(
+            completed,
+            Some(Ok(has)) if !expected.missing_from(&has).any(|one| is_unwanted(&one))
+        ) {
             return Ok(());
         }
 
@@ -285,6 +304,9 @@ impl RestoreVerifier {
 }
 
 /// Records a frozen container in `spec.images`, for [`compare`].
+///
+/// # Errors
+/// Returns `Inspect` if the container can't be read, and `Snapshot` if the record can't be written.
 pub fn record(spec: &DumpSpec) -> Result<(), VerifyError> {
     let captured =
         EarlyInspection::start(spec).finish(spec)?.0.join().map_err(VerifyError::Inspect)?;
@@ -294,6 +316,10 @@ pub fn record(spec: &DumpSpec) -> Result<(), VerifyError> {
 
 /// Compares a frozen container that CRIU had no part in with what [`record`] has written to `dir`.
 /// A copy that `shares_files` with its original gets its locks later.
+///
+/// # Errors
+/// Returns `Changed` or `Contents` if the container differs from the record, and `Snapshot` or
+/// `Inspect` if one of the two can't be read.
 pub fn compare(
     init: i32,
     freezer: &Freezer,

@@ -2,7 +2,8 @@
 //! changed.
 //!
 //! ```text
-//! running:  scan ─► send dirty pages ─► scan ─► ...   each scan write-protects the pages it reports
+//! running:  scan ─► send dirty pages ─► scan ─► ...
+//!           (each scan write-protects the pages it reports)
 //! frozen:   scan ─► exactly the pages that the target lacks
 //! ```
 //!
@@ -60,6 +61,10 @@ pub use shared_writes::{Mapper, SharedWriteTracker};
 pub use writes::WriteTracker;
 
 /// Maps the container PID of each process in a container to its host PID.
+///
+/// # Errors
+/// Fails if the cgroup's processes can't be listed, or the status of a living one can't be read.
+/// Processes that exit meanwhile are omitted.
 pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> {
     let mut found = BTreeMap::new();
     for pid in freezer.pids()? {

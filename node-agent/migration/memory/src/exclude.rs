@@ -7,8 +7,10 @@
 //!
 //! ```text
 //! CRIU has seized the threads and waits for our reply ─► we create the gate file
-//!      CRIU blocks at the gate ─► we inject the seccomp filter, take its listener and let CRIU continue
-//!      CRIU: ioctl(pagemap, PAGEMAP_SCAN, ..) ─► notification ─► excluded? emulate : pass to the kernel
+//!      CRIU blocks at the gate ─► we inject the seccomp filter, take its listener
+//!                                 and let CRIU continue
+//!      CRIU: ioctl(pagemap, PAGEMAP_SCAN, ..) ─► notification
+//!                                            ─► excluded? emulate : pass to the kernel
 //!      CRIU exits ─► the listener hangs up, the supervisor thread exits
 //! ```
 //!

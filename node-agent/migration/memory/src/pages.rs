@@ -110,6 +110,9 @@ pub enum PageStoreError {
 impl PageStore {
     /// Creates an empty page store that keeps up to `memory_bytes` of received pages in memory, and
     /// the rest in an unlinked file in `spill_dir`.
+    ///
+    /// # Errors
+    /// Returns `Create` if memfd_create(2) fails. `spill_dir` isn't accessed until it is needed.
     pub fn create(spill_dir: &Path, memory_bytes: u64) -> Result<Self, PageStoreError> {
         let backing = Backing::new(memory_bytes / PAGE_BYTES * PAGE_BYTES)
             .context("create the store for received memory pages")?;
@@ -127,6 +130,10 @@ impl PageStore {
     }
 
     /// Makes the pages of `number` go into a memfd.
+    ///
+    /// # Errors
+    /// Returns `Memfds` if the store now has more than [`MEMFDS_MAX`]. The memfd is added even
+    /// then.
     pub fn add_memfd(&mut self, number: u32, memfd: IncomingMemfd) -> Result<(), PageStoreError> {
         self.memfds.insert(number, memfd);
         if self.memfds.len() <= MEMFDS_MAX { Ok(()) } else { Err(PageStoreError::Memfds) }
@@ -181,6 +188,10 @@ impl PageStore {
 
     /// Reserves space in the page store for pages of `process` whose content will be fetched after
     /// the restore (post-copy).
+    ///
+    /// # Errors
+    /// Returns `Processes` if the store has too many processes, and `Create` if the spill file
+    /// can't be created.
     pub fn mark_missing(&mut self, process: u32, pages: &Ranges) -> Result<(), PageStoreError> {
         self.check_process_limit(process)?;
         self.drop_pages(process, pages)?;
@@ -197,6 +208,9 @@ impl PageStore {
     }
 
     /// Discards `pages` of `process` from the page store. Pages that aren't stored are ignored.
+    ///
+    /// # Errors
+    /// Returns `Write` if `process` stands for a memfd in which no hole can be punched.
     pub fn drop_pages(&mut self, process: u32, pages: &Ranges) -> Result<(), PageStoreError> {
         if let Some(memfd) = self.memfds.get_mut(&process) {
             return memfd.drop_pages(pages).map_err(PageStoreError::Write);

@@ -45,7 +45,11 @@ pub struct Source {
 pub struct FrozenScan(Vec<ContainerScan>);
 
 impl Source {
-    /// Fails for most tasks that the freeze would find [`Unsupported`]. This has no effect on them.
+    /// Checks that pre-restore supports a running task, and prepares to follow its containers.
+    ///
+    /// # Errors
+    /// Fails for most tasks that the freeze would find [`Unsupported`], and if a container's
+    /// processes can't be read. This has no effect on the task.
     pub fn new(specs: BTreeMap<ContainerNumber, SourceSpec>) -> Result<Self> {
         let followers = specs.into_iter().map(|(number, spec)| Ok((number, Follower::new(spec)?)));
         Ok(Self {
@@ -67,16 +71,28 @@ impl Source {
     }
 
     /// Scans the running task. Returns at most how many bytes of memory the next round sends.
+    ///
+    /// # Errors
+    /// Fails if a container's process tree can't be read. A process whose memory can't be scanned
+    /// is skipped, because it is most likely exiting.
     pub fn scan(&mut self) -> Result<u64> {
         self.containers.values_mut().map(Follower::scan).sum()
     }
 
     /// Brings the copy up to the last scan, or as far as the sink allows.
+    ///
+    /// # Errors
+    /// Fails if `sink` fails, or the task's clocks or memory can't be read. A part of the round may
+    /// have been sent by then.
     pub fn send(&mut self, sink: &mut dyn Sink) -> Result<()> {
         self.send_each(sink, Follower::send)
     }
 
-    /// Freezes the task. After an error, each container may be frozen or running.
+    /// Freezes the task.
+    ///
+    /// # Errors
+    /// Fails if a container's threads can't be stopped or frozen. Each container may then be frozen
+    /// or running.
     pub fn freeze(&self) -> Result<Vec<StoppedThreads>> {
         self.containers
             .values()
@@ -85,6 +101,10 @@ impl Source {
     }
 
     /// Scans the frozen task. If it is thawed again, the rounds can go on.
+    ///
+    /// # Errors
+    /// Returns `Unsupported` if a process or a mapping can't be pre-restored. Unlike
+    /// [`Self::scan`], this also fails if any one process can't be scanned.
     pub fn scan_frozen(&mut self) -> Result<FrozenScan> {
         self.containers
             .values_mut()
@@ -94,6 +114,10 @@ impl Source {
     }
 
     /// Reads the state of the frozen task, whose network must be cut off.
+    ///
+    /// # Errors
+    /// Returns `Unsupported` if the task has state that pre-restore can't recreate, or a process
+    /// was killed meanwhile, and `Os` if the state can't be read.
     #[instrument(level = "debug", skip_all)]
     pub fn describe(
         &self,
@@ -114,6 +138,9 @@ impl Source {
     }
 
     /// Brings the copy up to [`Self::scan_frozen`], completely.
+    ///
+    /// # Errors
+    /// Fails if `sink` fails, or if any of the task's memory can't be read.
     pub fn send_frozen(&mut self, sink: &mut dyn Sink) -> Result<()> {
         self.send_each(sink, Follower::send_frozen)
     }

@@ -63,6 +63,10 @@ struct ContainerCopy {
 
 impl Target {
     /// Starts a copy for an [`Update::Begin`] that has just arrived.
+    ///
+    /// # Errors
+    /// Returns `Invalid` for any other update, and `Unsupported` if the source's platform differs.
+    /// Also fails if `create_init` fails, or an init can't be traced and prepared.
     pub fn begin(
         first: &Update,
         mut create_init: impl FnMut(ContainerNumber) -> io::Result<BlankInit>,
@@ -94,6 +98,10 @@ impl Target {
     }
 
     /// Applies an update of the layout.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if the update doesn't fit the copy, `Unsupported` if this node can't
+    /// reproduce it, and `Call` if a syscall fails in the copy. The copy is useless afterwards.
     pub fn apply(&mut self, update: &Update) -> Result<()> {
         if let Update::Select(number) = update {
             self.selected = *number;
@@ -103,12 +111,20 @@ impl Target {
     }
 
     /// Puts pages of a process or of shared memory into place.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if `bytes` doesn't have the size of `pages`, or the owner is unknown. Also
+    /// fails if the copy's memory can't be written. The copy is useless afterwards.
     pub fn write(&mut self, owner: u32, pages: &Ranges, bytes: &[u8]) -> Result<()> {
         self.container()?.write(owner, pages, bytes)
     }
 
     /// Completes the copy, whose files and volumes must be in place. From then on, only freezers
     /// hold it.
+    ///
+    /// # Errors
+    /// Fails if the state doesn't fit the copy or its memory limit, if a syscall fails in the copy,
+    /// or if its clocks lag too far behind. The copy must then not be resumed.
     #[instrument(level = "debug", skip_all)]
     pub fn complete(self, TaskState(states): &TaskState) -> Result<()> {
         require(states.keys().eq(self.containers.keys()), Error::Invalid("set of containers"))?;

@@ -64,12 +64,21 @@ pub struct ProcessLayout {
 }
 
 impl Update {
+    /// Serializes the update with postcard, for the stream to the target.
+    ///
+    /// # Errors
+    /// Returns `Unsupported::Size` if the result is larger than [`Self::decode`] accepts.
     pub fn encode(&self) -> Result<Vec<u8>> {
         let bytes = postcard::to_allocvec(self)?;
         require(bytes.len() <= self.bytes_max(), Unsupported::Size)?;
         Ok(bytes)
     }
 
+    /// Parses an update from the source, which is untrusted.
+    ///
+    /// # Errors
+    /// Returns `Encoding` for malformed bytes, and `Invalid` if the update is too large or maps a
+    /// path that isn't allowed, such as one in `/proc`.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         require(bytes.len() <= UPDATE_BYTES_MAX, Error::Invalid("size"))?;
         let update: Self = postcard::from_bytes(bytes)?;

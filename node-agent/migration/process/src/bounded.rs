@@ -9,7 +9,10 @@ use std::path::Path;
 /// with typical paths.
 pub const TEXT_BYTES_MAX: u64 = 64 << 20;
 
-/// Reads a whole file into a string. Fails if the file exceeds [`TEXT_BYTES_MAX`].
+/// Reads a whole file into a string.
+///
+/// # Errors
+/// Fails if the file can't be read, isn't UTF-8, or has [`TEXT_BYTES_MAX`] bytes or more.
 pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
     let mut file = File::open(&path)?.take(TEXT_BYTES_MAX);
     let mut text = String::with_capacity(8 << 10);

@@ -50,6 +50,10 @@ pub struct ContentsDiffer(String);
 impl Checksums {
     /// Computes the checksums of a volume's disk image, bypassing cached pages to read what is on
     /// disk. The sorted ranges `zeroed` count as holes.
+    ///
+    /// # Errors
+    /// Fails if the image can't be read, or has more data than the limit on checksum entries
+    /// allows.
     pub fn of_image(name: &str, path: &Path, zeroed: &[Range<u64>]) -> io::Result<Self> {
         let image = File::open(path)?;
         let mut sums = Self::default();
@@ -89,6 +93,10 @@ impl Checksums {
 
     /// Registers an item to checksum, such as a file or a process's memory, and its metadata. Must
     /// be called before adding the item's content.
+    ///
+    /// # Errors
+    /// Fails without adding the item if the limit on checksum entries (items plus MiB of data) is
+    /// exceeded.
     pub fn add_item(&mut self, name: &str, attributes: String) -> io::Result<()> {
         // A long path counts as several entries.
         self.count(1 + (name.len() + attributes.len()) / 128)?;
@@ -98,6 +106,10 @@ impl Checksums {
 
     /// Adds `bytes`, at a page-aligned position, to the checksums of the file or process memory
     /// called `name`. Calls may come in any order.
+    ///
+    /// # Errors
+    /// Fails with `NotFound` if `name` wasn't registered with `add_item`. Also fails if the limit
+    /// on checksum entries is exceeded.
     pub fn add(&mut self, name: &str, position: u64, bytes: &[u8]) -> io::Result<()> {
         let regions = &mut self.items.get_mut(name).ok_or(io::ErrorKind::NotFound)?.regions;
         let known = regions.len();
@@ -114,6 +126,10 @@ impl Checksums {
 
     /// Adds a page-aligned range of `file` to the checksums of the item called `name`, at
     /// `position`. Holes are skipped, because reading them would allocate pages in shared memory.
+    ///
+    /// # Errors
+    /// Fails if the file can't be read or shrinks meanwhile, or if `add` fails. A part of the range
+    /// may already be added.
     pub fn add_file(
         &mut self,
         name: &str,
@@ -147,6 +163,9 @@ impl Checksums {
 
 /// Calls `visit` for each data extent (non-hole) in a page-aligned range of a file. Extents start
 /// on a page boundary and end on one or at the end of the file.
+///
+/// # Errors
+/// Stops at the first error of fstat(2), lseek(2) or `visit`.
 pub fn for_each_extent(
     file: &File,
     range: Range<u64>,

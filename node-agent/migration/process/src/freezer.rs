@@ -63,8 +63,11 @@ pub enum FreezerError {
 }
 
 impl Freezer {
-    /// Returns the freezer of the cgroup at `dir`, or fails if it has none. With cgroup v1, `dir`
-    /// must be in the freezer hierarchy.
+    /// Returns the freezer of the cgroup at `dir`. With cgroup v1, `dir` must be in the freezer
+    /// hierarchy.
+    ///
+    /// # Errors
+    /// Returns `FreezerError::NoFreezer` if `dir` doesn't exist or has no freezer.
     pub fn at(dir: impl Into<PathBuf>) -> Result<Self, FreezerError> {
         let dir = dir.into();
         // A container may have created a cgroup with that name.
@@ -130,8 +133,11 @@ impl Freezer {
         self.lock(FlockArg::LockSharedNonblock)
     }
 
-    /// Keeps new processes out of the cgroup until the returned lock is dropped. Fails while a
-    /// process is being started there.
+    /// Keeps new processes out of the cgroup until the returned lock is dropped.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::WouldBlock`] while a process is being started in the cgroup, or
+    /// another caller holds this lock.
     pub fn block_exec(&self) -> io::Result<Flock<File>> {
         self.lock(FlockArg::LockExclusiveNonblock)
     }
@@ -142,11 +148,17 @@ impl Freezer {
     }
 
     /// Thaws the cgroup, resuming all its threads. Idempotent.
+    ///
+    /// # Errors
+    /// Fails if the freezer's control file can't be written, as when the cgroup has been removed.
     pub fn thaw(&self) -> Result<(), FreezerError> {
         self.set(false)
     }
 
     /// Returns whether all threads in the cgroup are frozen.
+    ///
+    /// # Errors
+    /// Fails if the freezer's state can't be read, as when the cgroup has been removed.
     pub fn is_frozen(&self) -> Result<bool, FreezerError> {
         match self.interface {
             Interface::V1 => Ok(self.read("freezer.state")?.trim() == "FROZEN"),
@@ -172,6 +184,10 @@ impl Freezer {
     }
 
     /// Returns the PIDs of all processes in the cgroup and its descendants.
+    ///
+    /// # Errors
+    /// Fails if the cgroup has been removed or can't be read. A descendant that is removed
+    /// meanwhile is skipped.
     pub fn pids(&self) -> Result<Vec<i32>, FreezerError> {
         let all = dray_linux::cgroup::processes(&self.dir)
             .path_context("list the processes of cgroup", &self.dir)?;

@@ -5,7 +5,8 @@
 //! ptrace(2), make that thread execute the syscalls, and resume it transparently:
 //!
 //! ```text
-//! seize ─► interrupt ─► stopped ─► syscalls ─► interrupt again ─► restore registers, signals, rseq ─► detach
+//! seize ─► interrupt ─► stopped ─► syscalls ─► interrupt again ─► restore registers, ─► detach
+//!             │                                                   signals, rseq
 //!             └─ does not stop in time: the process is unchanged
 //! ```
 //!

@@ -57,26 +57,45 @@ pub fn stat_device(device: u64) -> u64 {
 
 impl KernelThread {
     /// Finds a thread by its host ID. Returns `None` if it has exited.
+    ///
+    /// # Errors
+    /// Fails if the BPF programs can't be loaded or run.
     pub fn find(tid: i32) -> io::Result<Option<Self>> {
         Ok(Self::list(ThreadScope::Thread(tid))?.pop())
     }
 
     /// Finds a thread that must exist, by its host ID.
+    ///
+    /// # Errors
+    /// Fails with `ESRCH` if the thread has exited. Also fails if the BPF programs can't be loaded
+    /// or run.
     pub fn get(tid: i32) -> io::Result<Self> {
         Self::find(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
     }
 
     /// Lists the threads of a process, starting with the main thread.
+    ///
+    /// # Errors
+    /// Fails if the BPF programs can't be loaded or run. A process that has exited has an empty
+    /// list.
     pub fn all_of(pid: i32) -> io::Result<Vec<Self>> {
         Self::list(ThreadScope::Process(pid))
     }
 
     /// Copies the whole `task_struct`.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or its memory can't be read. An exit of the thread isn't
+    /// reliably detected.
     pub fn read(self) -> io::Result<KernelStruct> {
         KernelStruct::read("task_struct", self.task.0)
     }
 
     /// Returns whether a signal has stopped the thread's process.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or its memory can't be read. An exit of the thread isn't
+    /// reliably detected.
     pub fn is_stopped(self) -> io::Result<bool> {
         const SIGNAL_STOP_STOPPED: u32 = 1;
 
@@ -86,6 +105,10 @@ impl KernelThread {
 
     /// Returns whether anything but the process's own threads holds a reference to its address
     /// space, as process_vm_writev(2) and a write to `/proc/PID/mem` do while they run.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or its memory can't be read. An exit of the thread isn't
+    /// reliably detected.
     pub fn is_memory_borrowed(self) -> io::Result<bool> {
         let memory = self.task.follow("task_struct", "mm")?;
         if memory.is_null() {
@@ -102,6 +125,9 @@ impl KernelThread {
     }
 
     /// Returns the host IDs of the threads of a frozen process for which `inspect` finds something.
+    ///
+    /// # Errors
+    /// Fails if the threads can't be listed, or `inspect` fails for one of them.
     pub fn select<T>(
         pid: i32,
         inspect: impl Fn(Self) -> io::Result<Option<T>>,
@@ -127,11 +153,18 @@ impl KernelThread {
     }
 
     /// Reads a register of a stopped thread, by its name in `struct pt_regs`.
+    ///
+    /// # Errors
+    /// Fails if `pt_regs` has no member `name`, or the thread's kernel stack can't be read.
     pub fn register(self, name: &str) -> io::Result<u64> {
         self.registers.member("pt_regs", name)?.read_u64()
     }
 
     /// Returns the first four words of what the kernel has saved for restart_syscall(2).
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or its memory can't be read. An exit of the thread isn't
+    /// reliably detected.
     pub fn restart_arguments(self) -> io::Result<[u64; 4]> {
         let saved =
             self.task.member("task_struct", "restart_block")?.member("restart_block", "poll")?;
@@ -144,11 +177,19 @@ impl KernelThread {
     }
 
     /// Returns the thread's signal mask.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or its memory can't be read. An exit of the thread isn't
+    /// reliably detected.
     pub fn blocked_signals(self) -> io::Result<u64> {
         self.task.member("task_struct", "blocked")?.read_u64()
     }
 
     /// Returns whether a signal that the thread doesn't block waits for it or for its process.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or its memory can't be read. An exit of the thread isn't
+    /// reliably detected.
     pub fn has_pending_signal(self) -> io::Result<bool> {
         let own = self.task.member("task_struct", "pending")?;
         let shared =
@@ -161,6 +202,9 @@ impl KernelThread {
 
     /// Returns where the stacks that the thread may be using start: the main thread's, the one for
     /// signals, and its own, which glibc and musl put below its thread-local storage.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or the thread is exiting and has no address space.
     pub fn stack_tops(self) -> io::Result<[u64; 3]> {
         let main = self
             .task
@@ -177,6 +221,10 @@ impl KernelThread {
     }
 
     /// Returns the stack of sigaltstack(2), which is empty if the thread has none.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or its memory can't be read. An exit of the thread isn't
+    /// reliably detected.
     pub fn signal_stack(self) -> io::Result<Range<u64>> {
         let start = self.task.member("task_struct", "sas_ss_sp")?.read_u64()?;
         let size = self.task.member("task_struct", "sas_ss_size")?.read_u64()?;
@@ -185,6 +233,10 @@ impl KernelThread {
     }
 
     /// Returns the flags of each signal for which the process has set a handler with sigaction(2).
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or its memory can't be read. An exit of the thread isn't
+    /// reliably detected.
     pub fn handler_flags(self) -> io::Result<BTreeMap<i32, i32>> {
         const SIGNAL_MAX: u8 = 64;
         /// A `struct sigaction` is four words, of which the second has the flags.
@@ -207,6 +259,9 @@ impl KernelThread {
     }
 
     /// Returns the addresses of the process's vDSO, at less cost than `/proc/PID/maps`.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or the thread is exiting and has no address space.
     pub fn vdso(self) -> io::Result<Range<u64>> {
         let context = self.task.follow("task_struct", "mm")?.member("mm_struct", "context")?;
         let start = context.member("mm_context_t", "vdso")?.read_u64()?;

@@ -12,12 +12,20 @@ use nix::sched::{CloneFlags, setns};
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
 
 /// Opens the network namespace of a process.
+///
+/// # Errors
+/// Fails with `NotFound` if the process has exited, and with `PermissionDenied` without ptrace
+/// access to it.
 pub fn namespace_of(pid: i32) -> io::Result<OwnedFd> {
     Ok(File::open(format!("/proc/{pid}/ns/net"))?.into())
 }
 
 /// Opens a netlink socket in a network namespace, which the calling thread enters for that one
 /// call.
+///
+/// # Errors
+/// Fails if the namespace can't be entered (setns(2)) or the socket can't be created. If the thread
+/// can't return to its own namespace, the process aborts.
 pub fn open(namespace: OwnedFd, protocol: Protocol) -> io::Result<OwnedFd> {
     let own = File::open("/proc/thread-self/ns/net")?;
 

@@ -18,13 +18,18 @@ pub mod terminal;
 pub mod timer;
 pub mod uffd;
 
-/// Returns whether a TCP socket is in repair mode (tcp(7), `TCP_REPAIR`). Fails for non-TCP
-/// sockets.
+/// Returns whether a TCP socket is in repair mode (tcp(7), `TCP_REPAIR`).
+///
+/// # Errors
+/// Fails for non-TCP sockets.
 pub fn is_in_repair(socket: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(tcp_option(socket, libc::TCP_REPAIR)? != 0)
 }
 
 /// Returns a listener's `TCP_DEFER_ACCEPT` period in seconds (tcp(7)).
+///
+/// # Errors
+/// Fails for non-TCP sockets.
 pub fn deferred_seconds(socket: BorrowedFd<'_>) -> io::Result<u32> {
     tcp_option(socket, libc::TCP_DEFER_ACCEPT).map(i32::unsigned_abs)
 }
@@ -45,6 +50,10 @@ pub fn has_upper_protocol(socket: BorrowedFd<'_>) -> bool {
 }
 
 /// Chooses the number of an inotify instance's next watch (`INOTIFY_IOC_SETNEXTWD`).
+///
+/// # Errors
+/// Fails with `EINVAL` if `number` isn't positive, and with `ENOTTY` on a kernel without
+/// `CONFIG_CHECKPOINT_RESTORE`.
 pub fn set_next_watch(inotify: BorrowedFd<'_>, number: i32) -> io::Result<()> {
     const SET_NEXT_WATCH: libc::Ioctl = 0x4004_4900;
     // SAFETY: the request takes a number, and reads no memory.
@@ -56,6 +65,9 @@ pub fn set_next_watch(inotify: BorrowedFd<'_>, number: i32) -> io::Result<()> {
 
 /// Returns the number of bytes in a socket's send queue that the peer hasn't acknowledged (tcp(7),
 /// `SIOCOUTQ`).
+///
+/// # Errors
+/// Fails with `EINVAL` for a listening TCP socket.
 pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> io::Result<libc::c_int> {
     let mut bytes: libc::c_int = 0;
     // SAFETY: `bytes` outlives the call, and the kernel writes one int. `SIOCOUTQ` has the value of
@@ -65,6 +77,10 @@ pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> io::Result<libc::c_int> {
 }
 
 /// Takes a TCP socket out of repair mode. The kernel then sends a window probe to the peer.
+///
+/// # Errors
+/// Fails for non-TCP sockets, and with `EPERM` without `CAP_NET_ADMIN` in the socket's network
+/// namespace.
 pub fn leave_repair(socket: BorrowedFd<'_>) -> io::Result<()> {
     let off: libc::c_int = 0;
     socket::set(socket, (libc::IPPROTO_TCP, libc::TCP_REPAIR), &off.to_ne_bytes())

@@ -27,6 +27,9 @@ impl<T: Send + 'static> BackgroundJob<T> {
     }
 
     /// Waits for the job's result.
+    ///
+    /// # Errors
+    /// Returns the job's own error, or the reason why its thread could not be spawned.
     pub fn join(self) -> io::Result<T> {
         self.0?.join().unwrap_or_else(|panic| resume_unwind(panic))
     }

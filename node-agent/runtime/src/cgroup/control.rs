@@ -48,6 +48,9 @@ impl Cgroup {
     }
 
     /// Creates the cgroup's directories. Idempotent.
+    ///
+    /// # Errors
+    /// Fails at the first directory that can't be created. Those of earlier hierarchies remain.
     pub fn ensure(&self) -> Result<(), CgroupError> {
         Ok(self
             .dirs()
@@ -79,11 +82,17 @@ impl Cgroup {
     }
 
     /// Thaws all processes in the cgroup.
+    ///
+    /// # Errors
+    /// Fails if the cgroup has no freezer or doesn't exist, or its control file can't be written.
     pub fn thaw(&self) -> Result<(), CgroupError> {
         Ok(self.freezer()?.thaw()?)
     }
 
     /// Whether all processes in the cgroup are frozen.
+    ///
+    /// # Errors
+    /// Fails if the cgroup has no freezer or doesn't exist, or its state can't be read.
     pub fn is_frozen(&self) -> Result<bool, CgroupError> {
         Ok(self.freezer()?.is_frozen()?)
     }
@@ -94,6 +103,10 @@ impl Cgroup {
     /// Don't use the cgroup again. On some kernels, such as Debian 12's, every process that is
     /// later cloned into it dies at once, because the kernel compares its count of kills with that
     /// of the parent's cgroup.
+    ///
+    /// # Errors
+    /// `Missing` without a freezer hierarchy, and `Os` if an existing control file can't be read or
+    /// written.
     pub fn kill_all(&self) -> Result<(), CgroupError> {
         let freezer = self.require_hierarchy(Controller::Freezer)?;
         if freezer.version == CgroupVersion::V2
@@ -123,6 +136,9 @@ impl Cgroup {
     }
 
     /// Returns the host PIDs of all processes in the cgroup. Empty if the cgroup does not exist.
+    ///
+    /// # Errors
+    /// Fails if the process list of an existing cgroup can't be read.
     pub fn pids(&self) -> Result<Vec<i32>, CgroupError> {
         let mut pids: Vec<i32> = Vec::new();
         for dir in self.dirs() {

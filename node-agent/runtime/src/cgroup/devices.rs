@@ -16,6 +16,10 @@ use crate::devices::DEFAULT_DEVICES;
 
 impl Cgroup {
     /// Applies the device allowlist to this cgroup and its descendants. Idempotent.
+    ///
+    /// # Errors
+    /// `Missing` if the node has neither cgroup v2 nor the v1 devices controller. `Os` if the
+    /// cgroup doesn't exist, or the kernel rejects the BPF program (v2) or a rule (v1).
     pub fn confine_devices(&self) -> Result<(), CgroupError> {
         let v2 = self.hierarchies.iter().find(|hierarchy| hierarchy.version == CgroupVersion::V2);
         let hierarchy = v2.map_or_else(|| self.require_hierarchy(Controller::Devices), Ok)?;

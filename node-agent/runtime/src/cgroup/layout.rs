@@ -79,6 +79,10 @@ impl CgroupRoot {
     ///
     /// On v2 this moves the calling process into a leaf cgroup, because a cgroup that contains
     /// processes cannot delegate controllers.
+    ///
+    /// # Errors
+    /// Fails if a cgroup can't be created or a control file can't be written. On v2, delegation
+    /// fails with `EBUSY` while other processes remain in the caller's original cgroup.
     pub fn ensure(&self) -> Result<(), LayoutError> {
         for (own, root) in self.own.hierarchies.iter().zip(&self.root.hierarchies) {
             fs::create_dir_all(&root.dir).path_context("create cgroup", &root.dir)?;

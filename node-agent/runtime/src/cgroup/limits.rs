@@ -112,6 +112,10 @@ impl CpuQuota {
 impl Cgroup {
     /// Applies the resource limits that are set to the cgroup, and leaves the others unchanged.
     /// Idempotent, and works on a running container.
+    ///
+    /// # Errors
+    /// `Missing` if a limit's controller is unavailable, and `Os` if a control file can't be
+    /// written. The limits written before that stay in effect.
     pub fn apply_limits(&self, limits: &CgroupLimits) -> Result<(), CgroupError> {
         if let Some(shares) = limits.cpu_shares {
             self.set_cpu_shares(shares)?;
@@ -191,6 +195,9 @@ impl Cgroup {
 
     /// Sets the container's CPU scheduling class. Does nothing before Linux 5.15 or if the cgroup
     /// does not exist.
+    ///
+    /// # Errors
+    /// `Missing` without the CPU controller, and `Os` if `cpu.idle` or the weight can't be updated.
     pub fn set_cpu_class(&self, class: CpuClass) -> Result<(), CgroupError> {
         let file = self.require_hierarchy(Controller::Cpu)?.dir.join("cpu.idle");
         let present = read_existing(&file)?;
@@ -204,6 +211,10 @@ impl Cgroup {
     }
 
     /// Reads the current CPU quota.
+    ///
+    /// # Errors
+    /// `Missing` without the CPU controller, and `Os` if the quota can't be read, as when the
+    /// cgroup doesn't exist.
     pub fn cpu_quota(&self) -> Result<CpuQuota, CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Cpu)?;
         let cpu = hierarchy.cpu();
@@ -213,6 +224,10 @@ impl Cgroup {
     }
 
     /// Sets the CPU quota. Works on a running container.
+    ///
+    /// # Errors
+    /// `Missing` without the CPU controller, and `Os` if the kernel rejects the period or the
+    /// quota. The cgroup may then be left without any quota.
     pub fn set_cpu_quota(&self, quota: CpuQuota) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Cpu)?;
         let cpu = hierarchy.cpu();
@@ -240,6 +255,9 @@ impl Cgroup {
     }
 
     /// Reads the memory limit in bytes. `None` means unlimited.
+    ///
+    /// # Errors
+    /// Fails if the limit's file exists but can't be read. A removed cgroup is no error.
     pub fn memory_max(&self) -> Result<Option<u64>, CgroupError> {
         let Some(hierarchy) = self.hierarchy(Controller::Memory) else { return Ok(None) };
         let file = match hierarchy.version {
@@ -251,6 +269,10 @@ impl Cgroup {
 
     /// Lowers the memory limit of a container that has just released memory. The kernel frees some
     /// of that later. Until then, v1 refuses a limit below the usage, and v2 kills processes.
+    ///
+    /// # Errors
+    /// Fails if the usage can't be read. After trying for 3 s, it sets the limit regardless of the
+    /// usage, and fails as [`Self::set_memory_max`] does.
     pub fn lower_memory_max(&self, bytes: u64) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Memory)?;
 
@@ -268,6 +290,10 @@ impl Cgroup {
 
     /// Sets the memory limit and the same limit for memory plus swap, so that swap cannot extend
     /// it. The swap limit is skipped on kernels without swap accounting.
+    ///
+    /// # Errors
+    /// `Missing` without the memory controller, and `Os` if a write fails, as with `EBUSY` on v1 if
+    /// the usage can't be reduced to `bytes`. Swap may then be left unlimited.
     pub fn set_memory_max(&self, bytes: Option<u64>) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Memory)?;
         let memory = hierarchy.memory();

@@ -66,6 +66,9 @@ pub struct Pressure {
 
 impl Cgroup {
     /// Reads the cgroup's current usage. A removed cgroup reports zeros.
+    ///
+    /// # Errors
+    /// Fails if a statistics file exists but can't be read.
     pub fn usage(&self) -> Result<CgroupUsage, CgroupError> {
         let mut usage = CgroupUsage {
             oom_kills: self.oom_kills()?,
@@ -96,6 +99,9 @@ impl Cgroup {
     }
 
     /// Returns the number of processes in the cgroup killed by the OOM killer.
+    ///
+    /// # Errors
+    /// Fails if the counter's file exists but can't be read. A removed cgroup reports zero.
     pub fn oom_kills(&self) -> Result<u64, CgroupError> {
         let Some(hierarchy) = self.hierarchy(Controller::Memory) else { return Ok(0) };
         let file = match hierarchy.version {
@@ -107,6 +113,9 @@ impl Cgroup {
 
     /// Whether the container has hit its own memory limit. If not, any OOM kill was caused by the
     /// node's limit.
+    ///
+    /// # Errors
+    /// Fails if one of the memory controller's files exists but can't be read.
     pub fn has_reached_memory_limit(&self) -> Result<bool, CgroupError> {
         /// How far below the memory limit peak usage may be and still count as having reached it.
         /// The kernel charges memory in batches, so an allocation can fail before the limit is used

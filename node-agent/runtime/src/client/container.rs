@@ -61,12 +61,18 @@ impl Container {
 
     /// Opens a handle to the container's init process. `None` if it does not exist yet or has
     /// exited.
+    ///
+    /// # Errors
+    /// Fails as [`Self::status`] does. A failure to open the pidfd is also a `Transport` error.
     pub fn init(&self) -> Result<Option<ProcessHandle>, RequestError> {
         let init = self.status()?.init;
         init.map_or(Ok(None), ProcessHandle::open).map_err(|cause| self.transport_error(cause))
     }
 
     /// Opens a handle to the container's shim process, for example to wait for it to exit.
+    ///
+    /// # Errors
+    /// Fails as [`Self::status`] does. A failure to open the pidfd is also a `Transport` error.
     pub fn shim(&self) -> Result<Option<ProcessHandle>, RequestError> {
         ProcessHandle::open(self.status()?.shim).map_err(|cause| self.transport_error(cause))
     }
@@ -89,6 +95,10 @@ impl Container {
     }
 
     /// Kills all processes in the container. Watch [`Container::events`] for the exit.
+    ///
+    /// # Errors
+    /// Fails if the shim can't be reached, or can't signal init or kill the cgroup. A container
+    /// that has already exited is no error.
     pub fn kill_all(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::KillAll)
     }
@@ -97,6 +107,9 @@ impl Container {
     /// which a restarted agent may also call. Meanwhile the container's shim still freezes it when
     /// its lease (this node's right to run it) expires, but does not thaw it on renewal. Call this
     /// before a CRIU dump.
+    ///
+    /// # Errors
+    /// Fails only as [`Self::status`] does: the shim never rejects this request.
     pub fn hold(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Hold)
     }
@@ -112,6 +125,10 @@ impl Container {
 
     /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its
     /// lease (this node's right to run it) has expired.
+    ///
+    /// # Errors
+    /// Fails if the shim can't be reached, or can't thaw the cgroup. In the latter case the
+    /// container stays paused.
     pub fn resume(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Resume)
     }
@@ -133,6 +150,10 @@ impl Container {
     ///
     /// The lease is an absolute deadline rather than a duration, so a slow caller or shim cannot
     /// extend it.
+    ///
+    /// # Errors
+    /// Fails if the shim can't be reached, can't set its timer, or can't thaw a container whose
+    /// lease had expired.
     pub fn lease(&self, until_ms: Option<u64>) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Lease { until_ms })
     }
@@ -150,6 +171,10 @@ impl Container {
     /// Like [`Container::restore`], but also supplies memory pages that are not in the CRIU images.
     /// The container may run before all pages are loaded. [`ShimState::loading_pages`] is set until
     /// [`crate::ShimEvent::PagesLoaded`] reports completion.
+    ///
+    /// # Errors
+    /// The shim rejects the request unless a restore is prepared and no pre-restore is in progress,
+    /// or if CRIU can't be started. A later failure is reported as an event.
     pub fn restore_with(&self, mut memory: SealedStore) -> Result<ShimState, RequestError> {
         let (memfds, files): (_, Vec<_>) =
             memory.memfds.drain(..).map(|memfd| (memfd.origin, memfd.file)).unzip();
@@ -208,6 +233,10 @@ impl Container {
     }
 
     /// Subscribes to the container's events. The first event is the current state.
+    ///
+    /// # Errors
+    /// `Connect` if the shim has exited, and `Transport` if the request can't be sent. The call
+    /// doesn't wait for a reply.
     pub fn events(&self) -> Result<ContainerEvents, RequestError> {
         let channel = self.connect()?;
         channel.send(&ShimRequest::Subscribe).map_err(|cause| self.transport_error(cause))?;

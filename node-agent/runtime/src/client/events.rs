@@ -35,6 +35,9 @@ impl ContainerEvents {
 
     /// Waits for the container's next lifecycle event. Returns `None` once the container's shim has
     /// exited.
+    ///
+    /// # Errors
+    /// Fails if the socket can't be read, or a message is too large or isn't a valid event.
     #[expect(
         clippy::should_implement_trait,
         reason = "unlike Iterator::next, this blocks and can fail"
@@ -43,7 +46,10 @@ impl ContainerEvents {
         self.channel.receive()
     }
 
-    /// Like [`ContainerEvents::next`], but fails with `TimedOut` after `timeout`.
+    /// Like [`ContainerEvents::next`], but waits for at most `timeout`.
+    ///
+    /// # Errors
+    /// Fails with `TimedOut` if no event arrives in time, and otherwise as [`Self::next`] does.
     pub fn next_within(&mut self, timeout: Duration) -> io::Result<Option<ShimEvent>> {
         if wait_readable(&self.channel, timeout)? {
             self.next()

@@ -39,6 +39,10 @@ impl Runtime {
     ///
     /// The caller fills them, the root through its upper directory, and then calls
     /// [`Runtime::complete_filesystems`].
+    ///
+    /// # Errors
+    /// Fails if the writable layer can't be created, a mount fails, or the shim has no prepared
+    /// restore. The mounts made so far remain until [`Runtime::delete`].
     pub fn mount_for_restore(&self, bundle: &Bundle, minors: &[u32]) -> Result<(), CreateError> {
         self.create_filesystems(bundle, minors)?;
         self.send_filesystems(bundle, &ShimRequest::Stage { permit: None })
@@ -46,6 +50,10 @@ impl Runtime {
 
     /// Gives a container that waits for its restore the very mounts of its original ([`Handover`]).
     /// Those are in `writable_dir`, in the mount namespace of the process `owner`.
+    ///
+    /// # Errors
+    /// Fails if `owner` has exited, its mounts can't be cloned or attached, the writable layer's
+    /// image can't be linked, or the shim has no prepared restore.
     pub fn take_over_filesystems(
         &self,
         bundle: &Bundle,
@@ -72,6 +80,10 @@ impl Runtime {
 
     /// Shows a waiting container's root what has been written to its upper directory, and enforces
     /// its size limit. Until then there is spare space, so that a full layer fits.
+    ///
+    /// # Errors
+    /// `Os` if the root can't be remounted, and `Layer` if the writable layer's inode numbering or
+    /// size limit can't be set.
     pub fn complete_filesystems(&self, bundle: &Bundle) -> Result<(), CreateError> {
         let root = bundle.root_dir();
         refresh_overlay(&root).path_context("refresh", &root)?;
@@ -79,6 +91,9 @@ impl Runtime {
     }
 
     /// Frees the memory that a container's tmpfs mounts hold, if the container has exited.
+    ///
+    /// # Errors
+    /// Fails if the container's state is unreadable, or at the first tmpfs that can't be unmounted.
     pub fn free_tmpfs_mounts(&self, instance: &InstanceId) -> Result<(), OsError> {
         let filesystems =
             self.bundle(instance).map(|bundle| bundle.filesystems()).unwrap_or_default();
@@ -96,6 +111,9 @@ impl Runtime {
     }
 
     /// Deletes all files of a container whose shim has exited.
+    ///
+    /// # Errors
+    /// Fails at the first mount or file that can't be removed. The call can be retried.
     pub fn remove_filesystems(&self, bundle: &Bundle) -> Result<(), OsError> {
         for filesystem in bundle.filesystems() {
             self.release(&filesystem.mount)?;

@@ -22,6 +22,10 @@ use crate::rootfs::{self, MountSteps};
 impl Runtime {
     /// Creates a blank init in a container that waits for its restore. Its mount points must have
     /// arrived.
+    ///
+    /// # Errors
+    /// Fails if another mount lies inside a volume, the shim has no waiting restore or has an init
+    /// already, or setting up the init fails.
     pub fn create_blank(&self, bundle: &Bundle) -> Result<(), CreateError> {
         ensure_volumes_are_leaves(bundle).context("leave out the volumes")?;
 
@@ -31,11 +35,18 @@ impl Runtime {
 
     /// Shows a container's root what has been written to its upper directory, except at paths in
     /// use.
+    ///
+    /// # Errors
+    /// Fails if the root isn't mounted, or can't be remounted or have its access time set.
     pub fn refresh_root(&self, bundle: &Bundle) -> io::Result<()> {
         refresh_overlay(&bundle.root_dir())
     }
 
     /// Mounts the volumes in the namespace of a blank init, once they are complete.
+    ///
+    /// # Errors
+    /// Fails if `init` has exited, a volume can't be prepared, or its mount point is missing or has
+    /// a symlink in its path. The volumes attached before that stay mounted.
     pub fn attach_volumes(&self, bundle: &Bundle, init: i32) -> io::Result<()> {
         let userns = open_user_namespace(init).map_err(io::Error::other)?;
         let volumes =
@@ -48,6 +59,10 @@ impl Runtime {
     }
 
     /// Kills what a pre-restore has built. CRIU can then restore the container.
+    ///
+    /// # Errors
+    /// Fails if the shim can't be reached, the container isn't in the `Prepared` phase, or its
+    /// processes can't be killed.
     pub fn discard_blank(&self, bundle: &Bundle) -> Result<(), RequestError> {
         self.container(&bundle.instance).request(&ShimRequest::DiscardBlank).map(drop)
     }
@@ -55,6 +70,9 @@ impl Runtime {
     /// Hands complete, frozen processes to their shim, which waits at
     /// [`crate::RestoreHook::PostRestore`]. [`crate::Container::take_locks`] gives them the `locks`
     /// later.
+    ///
+    /// # Errors
+    /// Fails if the shim can't be reached, has no blank init, or can't reopen the container's log.
     pub fn adopt_blank(&self, bundle: &Bundle, locks: Vec<HeldLock>) -> Result<(), RequestError> {
         self.container(&bundle.instance).request(&ShimRequest::AdoptBlank { locks }).map(drop)
     }

@@ -30,6 +30,9 @@ pub enum UserError {
 
 /// Resolves `user` or `user:group` against the contents of `/etc/passwd` and `/etc/group`. Returns
 /// the UID followed by all GIDs.
+///
+/// # Errors
+/// `NoUser` or `NoGroup` if a name is neither in its file nor a number.
 pub fn user_ids(user: &str, passwd: &str, group: &str) -> Result<Vec<u32>, UserError> {
     let Identity { uid, groups, .. } = resolve(user, passwd, group)?;
     Ok([uid].into_iter().chain(groups).collect())

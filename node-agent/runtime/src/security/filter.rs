@@ -6,7 +6,8 @@
 //! This module searches ranges of syscall numbers instead:
 //!
 //! ```text
-//! other architecture: kill ─► binary search for the number's range ─► the range's rules, in order ─► default action
+//! other architecture: kill ─► binary search for the number's range
+//!                          ─► the range's rules, in order ─► default action
 //! ```
 
 use std::collections::BTreeMap;

@@ -27,6 +27,9 @@ use crate::bundle::LogLimits;
 pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// Lists the log files in `dir`, keyed by starting offset. Empty if the directory does not exist.
+///
+/// # Errors
+/// Fails if `dir` exists but can't be listed.
 pub fn log_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(BTreeMap::new()),

@@ -3,8 +3,12 @@
 //! pages received so far.
 //!
 //! ```text
-//! restore request ─► post-restore hook: the pager takes over all memory ─► running ─► all pages loaded
-//!                      '── failure: restore rejected, nothing has run        '── failure: container killed
+//! restore request
+//!   ─► post-restore hook: the pager takes over all memory
+//!        '── failure: restore rejected, nothing has run
+//!   ─► running
+//!        '── failure: container killed
+//!   ─► all pages loaded
 //! ```
 //!
 //! The pager requests pages missing from the store from the agent, over a connection that the shim

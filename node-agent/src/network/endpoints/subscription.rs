@@ -153,7 +153,9 @@ async fn listen(
         // Cancel-safe: if a partly read update is lost, the next scheduler sends it again.
         let heard = tokio::select! {
             heard = updates.message() => heard,
-            () = closed.cancelled() => return Err(anyhow!("timed out asking the scheduler which node has a task's IP address")),
+            () = closed.cancelled() => return Err(anyhow!(
+                "timed out asking the scheduler which node has a task's IP address"
+            )),
         };
         match heard {
             Ok(Some(update)) => {

@@ -126,7 +126,11 @@ impl ChainFile {
 }
 
 impl CheckpointChain {
-    /// Opens the files of a checkpoint chain, newest first. Fails if a file is corrupt or missing.
+    /// Opens the files of a checkpoint chain, newest first.
+    ///
+    /// # Errors
+    /// Fails if a file is corrupt or missing, if `paths` is empty or longer than `CHAIN_MAX`, or if
+    /// its last file isn't a full checkpoint.
     pub fn open(paths: &[PathBuf]) -> Result<CheckpointChain> {
         ensure!(
             (1..=CHAIN_MAX).contains(&paths.len()),
@@ -189,6 +193,10 @@ impl CheckpointChain {
 
     /// Replays the checkpoint as the message stream that a migration source would send, in the same
     /// order.
+    ///
+    /// # Errors
+    /// Stops at the first unreadable or corrupt section, missing block, or error from `to`. The
+    /// earlier messages have been delivered by then.
     pub fn replay(&mut self, to: &mut dyn FnMut(MigrateRequest) -> Result<()>) -> Result<()> {
         for at in self.files[0].recipes.clone() {
             let content = self.files[0].section(at, SectionKind::Recipe)?;

@@ -41,6 +41,10 @@ pub struct CheckpointWriter {
 impl CheckpointWriter {
     /// Creates a checkpoint file at `path`, which must not exist. With a `base` checkpoint, the
     /// file is incremental: only data blocks that the base lacks are stored.
+    ///
+    /// # Errors
+    /// Fails if `path` exists or can't be written, or if the block index of `base` is unreadable or
+    /// corrupt. A partly written file isn't removed.
     pub fn create(
         path: &Path,
         header: &CheckpointHeader,
@@ -68,6 +72,10 @@ impl CheckpointWriter {
 
     /// Appends a message of the migration stream to the checkpoint. The payload must be
     /// uncompressed.
+    ///
+    /// # Errors
+    /// Fails if the message is empty, compressed or a memfd, or if the file can't be written. After
+    /// a write error, the checkpoint is incomplete and must be discarded.
     pub fn put(&mut self, mut request: MigrateRequest) -> Result<()> {
         let blocks = match request.message.as_mut() {
             Some(Message::Pages(pages)) => {

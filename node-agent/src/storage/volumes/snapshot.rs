@@ -2,7 +2,8 @@
 //! runs. Volume replicas, exports and backups are built from them.
 //!
 //! ```text
-//! pre-copy rounds (each at most half the last) -> freeze all -> spool the rest -> thaw all -> send the spool
+//! pre-copy rounds (each at most half the last)
+//!   -> freeze all -> spool the rest -> thaw all -> send the spool
 //! ```
 //!
 //! The task can't write while its volumes are frozen, so the freeze never waits for the reader: the

@@ -17,15 +17,28 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("metadata", "annotations", "use `labels`"),
 
     ("spec", "kind", "use `type`"),
-    ("spec", "selector serviceName revisionHistoryLimit podManagementPolicy", "remove it: a workload manages its own tasks, DNS name and revisions"),
-    ("spec", "strategy updateStrategy rollingUpdate update_config", "use `update: { parallelism: 1, order: stopFirst }`; without volumes, `order: startFirst` surges"),
+    (
+        "spec",
+        "selector serviceName revisionHistoryLimit podManagementPolicy",
+        "remove it: a workload manages its own tasks, DNS name and revisions",
+    ),
+    (
+        "spec",
+        "strategy updateStrategy rollingUpdate update_config",
+        "use `update: { parallelism: 1, order: stopFirst }`; without volumes, `order: startFirst` \
+         surges",
+    ),
     ("spec", "minReadySeconds", "use `update: { minReady: 10s }`"),
     ("spec", "progressDeadlineSeconds", "use `update: { progressDeadline: 10m }`"),
     ("spec", "maxUnavailable minAvailable", "use `disruptionBudget: { maxUnavailable: 1 }`"),
     ("spec", "extra_hosts", "use `hostAliases: { NAME: ADDRESS }`"),
     ("spec", "affinity", "use `sessionAffinity: clientIP` for connections, or `template.affinity` \
                           for placement"),
-    ("spec", "containers initContainers nodeSelector tolerations cpuBaseline", "move it into `spec.template`"),
+    (
+        "spec",
+        "containers initContainers nodeSelector tolerations cpuBaseline",
+        "move it into `spec.template`",
+    ),
     ("spec", CONTAINER_FIELDS, "move it into a container: `template: { containers: [{ image: \
                                 nginx }] }`"),
     ("spec", "volumes volumeClaimTemplates storage", VOLUMES),
@@ -53,7 +66,12 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("update", "progressDeadlineSeconds", "use `progressDeadline`, with a unit such as `10m`"),
     ("update", "maxSurge", "use `order: startFirst` and `parallelism`"),
     ("update", "maxUnavailable", "use `order: stopFirst` and `parallelism`"),
-    ("update", "type strategy rollingUpdate", "use `order: stopFirst` and `parallelism`; without volumes, `order: startFirst` surges. Every update is a rolling update"),
+    (
+        "update",
+        "type strategy rollingUpdate",
+        "use `order: stopFirst` and `parallelism`; without volumes, `order: startFirst` surges. \
+         Every update is a rolling update",
+    ),
     ("update", "monitor minReadySeconds", "use `minReady`, with a unit such as `10s`"),
     ("update", "delay", "use `minReady: 10s`: the next task is replaced once the last one has \
                          been ready for that long"),
@@ -67,7 +85,11 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("template", "metadata", "remove it: tasks get the workload's `metadata.labels`"),
     ("template", "volumes storage", VOLUMES),
     ("template", CONTAINER_FIELDS, "move it into a container: `containers: [{ image: nginx }]`"),
-    ("template", "terminationGracePeriodSeconds", "use `terminationGracePeriod`, with a unit such as `30s`"),
+    (
+        "template",
+        "terminationGracePeriodSeconds",
+        "use `terminationGracePeriod`, with a unit such as `30s`",
+    ),
     ("template", "restartPolicy", RESTART),
     ("template", "topologySpreadConstraints", "use `topologySpread: [{ key: zone }]`"),
     ("template", "nodeName", "label the node, and use `nodeSelector`"),
@@ -84,8 +106,18 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("container", "pull_policy", "use `imagePullPolicy`"),
     ("container", "limits", "use `resources.limits` for CPU and memory, or `ulimits.nofile`, \
                              `shmSize` and `ioLimits`"),
-    ("container", "cap_add cap_drop read_only", "use `securityContext: { readOnlyRootFilesystem: true, capabilities: { add: [], drop: [] } }`"),
-    ("container", "volumeMounts mounts storage", "use `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `files` for secrets and configs"),
+    (
+        "container",
+        "cap_add cap_drop read_only",
+        "use `securityContext: { readOnlyRootFilesystem: true, capabilities: { add: [], drop: [] } \
+         }`",
+    ),
+    (
+        "container",
+        "volumeMounts mounts storage",
+        "use `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `files` for secrets and \
+         configs",
+    ),
     ("container", "environment", "use `env: [{ name: A, value: b }, { name: C, secret: NAME/KEY \
                                   }]`"),
     ("container", "entrypoint", "use a list: `command: [sh, -c]`; Docker's command is `args: \
@@ -99,7 +131,11 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("container", "env_file envFrom", "list each variable: `env: [{ name: A, secret: NAME/KEY \
                                        }]`, or `config: NAME/KEY`"),
     ("container", "deploy", "use `spec.replicas`, `spec.update` and the container's `resources`"),
-    ("container", "cpu memory mem_limit cpus", "use `resources: { limits: { memory: 256Mi, cpu: 500m } }`"),
+    (
+        "container",
+        "cpu memory mem_limit cpus",
+        "use `resources: { limits: { memory: 256Mi, cpu: 500m } }`",
+    ),
     ("container", "stop_grace_period", "use `terminationGracePeriod` in `template`"),
     ("container", "extra_hosts", "use `spec.hostAliases: { NAME: ADDRESS }`"),
     ("container", "container_name", "use `name`"),
@@ -108,10 +144,18 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("container", "logging terminationMessagePath terminationMessagePolicy", UNSUPPORTED),
     ("container", "depends_on", "use `dependsOn: [NAME]` for sidecars; for other services, apply \
                                  the Compose file itself"),
-    ("container", "postStart preStop post_start pre_stop", "use `lifecycle: { preStop: { exec: { command: [PROGRAM] } } }`, or `postStart`"),
+    (
+        "container",
+        "postStart preStop post_start pre_stop",
+        "use `lifecycle: { preStop: { exec: { command: [PROGRAM] } } }`, or `postStart`",
+    ),
     ("postStart", "httpGet", "use `http: { port: 8080, path: /started }`"),
     ("preStop", "httpGet", "use `http: { port: 8080, path: /quit }`"),
-    ("securityContext", "runAsUser runAsGroup runAsNonRoot", "use the container's `user: \"UID:GID\"`"),
+    (
+        "securityContext",
+        "runAsUser runAsGroup runAsNonRoot",
+        "use the container's `user: \"UID:GID\"`",
+    ),
     ("securityContext", "allowPrivilegeEscalation", "use `noNewPrivileges: true`"),
     ("securityContext", "fsGroup", "not supported; set a volume's owner with `fromImage: true` or \
                                     in an init container"),
@@ -120,12 +164,25 @@ const FIELDS: &[(&str, &str, &str)] = &[
                                        `capabilities.add`"),
     ("env", "valueFrom", "use `secret: NAME/KEY` or `config: NAME/KEY`; there is no `fieldRef`, \
                           but HOSTNAME is the task's name"),
-    ("ports", "containerPort targetPort target", "use `port` for the container's port, and `publish` for a port on the nodes"),
+    (
+        "ports",
+        "containerPort targetPort target",
+        "use `port` for the container's port, and `publish` for a port on the nodes",
+    ),
     ("ports", "hostPort nodePort published", "use `publish`"),
     ("volumes", "type", "remove it; for other kinds of mounts, use the container's `tmpfs` or \
                          `hostPaths`"),
-    ("volumes", "persistentVolumeClaim storage", "use `size: 1Gi`; every task gets a persistent volume of its own"),
-    ("volumes", "storageClassName accessModes", "remove it: every task gets a volume of its own on its node's disk, and `replicas: 2` replicates it"),
+    (
+        "volumes",
+        "persistentVolumeClaim storage",
+        "use `size: 1Gi`; every task gets a persistent volume of its own",
+    ),
+    (
+        "volumes",
+        "storageClassName accessModes",
+        "remove it: every task gets a volume of its own on its node's disk, and `replicas: 2` \
+         replicates it",
+    ),
     ("volumes", "source target path", "use `name` and `mountPath`; every task gets a volume of \
                                        its own, which other tasks can't mount"),
     ("volumes", "emptyDir", "use the container's `tmpfs: [{ mountPath: /tmp }]`; volumes can be \
@@ -164,7 +221,11 @@ const VOLUMES: &str = "declare each volume in the container that mounts it: `vol
 /// what to write instead.
 #[rustfmt::skip]
 const VALUES: &[(&str, &str, &str)] = &[
-    ("kind", "Deployment StatefulSet ReplicaSet Pod", "use `apiVersion: dray/v1` and `kind: Workload`"),
+    (
+        "kind",
+        "Deployment StatefulSet ReplicaSet Pod",
+        "use `apiVersion: dray/v1` and `kind: Workload`",
+    ),
     ("kind", "DaemonSet", "use `apiVersion: dray/v1` and `kind: Workload`, with `spec.type: \
                            daemon`"),
     ("kind", "Job", "use `apiVersion: dray/v1` and `kind: Workload`, with `spec.type: job`"),

@@ -40,16 +40,31 @@ pub(super) fn openapi() -> Value {
                             use full names such as `db.shop`, or replace the prefix `/v1` with \
                             `/v1/namespaces/shop`.",
         },
-        "servers": [{ "url": "https://{scheduler}", "variables": { "scheduler": { "default": "127.0.0.1:7000" } } }],
+        "servers": [{
+            "url": "https://{scheduler}",
+            "variables": { "scheduler": { "default": "127.0.0.1:7000" } },
+        }],
         "security": [{ "token": [] }, { "certificate": [] }],
         "tags": tags.collect::<Vec<_>>(),
         "paths": paths,
         "components": {
             "schemas": schemas.by_name,
-            "responses": { "Error": { "description": "The call has failed.", "content": { JSON: error_content() } } },
+            "responses": {
+                "Error": {
+                    "description": "The call has failed.",
+                    "content": { JSON: error_content() },
+                },
+            },
             "securitySchemes": {
-                "token": { "type": "http", "scheme": "bearer", "description": "A token from `clusterctl token create`." },
-                "certificate": { "type": "mutualTLS", "description": "A user's certificate from the cluster's CA." },
+                "token": {
+                    "type": "http",
+                    "scheme": "bearer",
+                    "description": "A token from `clusterctl token create`.",
+                },
+                "certificate": {
+                    "type": "mutualTLS",
+                    "description": "A user's certificate from the cluster's CA.",
+                },
             },
         },
     })
@@ -84,7 +99,10 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         "tags": [route.call.parent_service().name()],
         "description": route.call.comment(),
         "parameters": parameters,
-        "responses": { status: response(route, schemas), "default": { "$ref": "#/components/responses/Error" } },
+        "responses": {
+            status: response(route, schemas),
+            "default": { "$ref": "#/components/responses/Error" },
+        },
     });
     if let Some(body) = request_body(route, schemas) {
         operation["requestBody"] = body;
@@ -110,9 +128,13 @@ fn path_parameter(route: &Route) -> Option<Value> {
     let parameter = route.parameter.as_ref()?;
     let field = field_at(&route.message, &parameter.field)?;
     let schema = json!({ "type": "string", "minLength": 1 });
-    Some(
-        json!({ "name": name(parameter), "in": "path", "required": true, "description": field.comment(), "schema": schema }),
-    )
+    Some(json!({
+        "name": name(parameter),
+        "in": "path",
+        "required": true,
+        "description": field.comment(),
+        "schema": schema,
+    }))
 }
 
 fn field_at(of: &MessageDescriptor, path: &str) -> Option<FieldDescriptor> {
@@ -121,7 +143,12 @@ fn field_at(of: &MessageDescriptor, path: &str) -> Option<FieldDescriptor> {
 }
 
 fn query_parameter(name: &str, field: &FieldDescriptor, schemas: &mut Schemas) -> Value {
-    let mut parameter = json!({ "name": name, "in": "query", "description": field.comment(), "schema": schemas.of_field(field) });
+    let mut parameter = json!({
+        "name": name,
+        "in": "query",
+        "description": field.comment(),
+        "schema": schemas.of_field(field),
+    });
     if is_required(field) && !name.contains('.') {
         parameter["required"] = true.into();
     }
@@ -138,9 +165,10 @@ fn request_body(route: &Route, schemas: &mut Schemas) -> Option<Value> {
             };
             let fields: Vec<_> =
                 route.message.fields().filter(|field| !is_in_path(field)).collect();
-            Some(
-                json!({ "required": fields.iter().any(is_required), "content": { JSON: { "schema": schemas.of_fields(&fields) } } }),
-            )
+            Some(json!({
+                "required": fields.iter().any(is_required),
+                "content": { JSON: { "schema": schemas.of_fields(&fields) } },
+            }))
         }
         Input::Message(field) => {
             let media = json!({ "schema": schemas.of_field(field) });
@@ -167,7 +195,11 @@ fn response(route: &Route, schemas: &mut Schemas) -> Value {
         Output::Lines => json!({
             "description": "One message per line. If the call fails midway, the last line is the \
                             error.",
-            "content": if route.has_content() { json!({ NDJSON: line, BYTES: {} }) } else { json!({ NDJSON: line }) },
+            "content": if route.has_content() {
+                json!({ NDJSON: line, BYTES: {} })
+            } else {
+                json!({ NDJSON: line })
+            },
         }),
         Output::Download => json!({
             "description": format!("The content itself or, with `Accept: {NDJSON}`, one message \
@@ -178,7 +210,11 @@ fn response(route: &Route, schemas: &mut Schemas) -> Value {
             schemas.of_kind(&Kind::Message(input.clone()));
             let input = input.name();
             let output = output.name();
-            json!({ "description": format!("A WebSocket. The client sends `{input}`, and the server `{output}`.") })
+            json!({
+                "description": format!(
+                    "A WebSocket. The client sends `{input}`, and the server `{output}`."
+                ),
+            })
         }
     }
 }
@@ -186,9 +222,19 @@ fn response(route: &Route, schemas: &mut Schemas) -> Value {
 fn probe(id: &str, description: &str) -> Value {
     let responses = json!({
         "200": { "description": "The check has passed.", "content": { "text/plain": {} } },
-        "503": { "description": "The check has failed. The text says why.", "content": { "text/plain": {} } },
+        "503": {
+            "description": "The check has failed. The text says why.",
+            "content": { "text/plain": {} },
+        },
     });
-    json!({ "get": { "operationId": id, "description": description, "security": [], "responses": responses } })
+    json!({
+        "get": {
+            "operationId": id,
+            "description": description,
+            "security": [],
+            "responses": responses,
+        },
+    })
 }
 
 fn error_content() -> Value {
@@ -199,7 +245,10 @@ fn error() -> Value {
     let text = |description: &str| json!({ "type": "string", "description": description });
     let violation = json!({
         "type": "object",
-        "properties": { "field": text("The field's path."), "description": text("What is wrong with the field.") },
+        "properties": {
+            "field": text("The field's path."),
+            "description": text("What is wrong with the field."),
+        },
     });
     let reasons: Vec<&str> = Reason::ALL.iter().map(|reason| reason.name()).collect();
 
@@ -209,7 +258,11 @@ fn error() -> Value {
         "properties": {
             "@type": text("`type.googleapis.com/google.rpc.ErrorInfo` or \
                            `type.googleapis.com/google.rpc.BadRequest`."),
-            "reason": { "type": "string", "description": "Why the call failed. Releases may add reasons.", "examples": reasons },
+            "reason": {
+                "type": "string",
+                "description": "Why the call failed. Releases may add reasons.",
+                "examples": reasons,
+            },
             "domain": text("Always `dray`."),
             "metadata": {
                 "type": "object",

@@ -17,7 +17,8 @@ const INTRODUCTION: &str = "# API reference
 
 <!-- Generated from proto/dray/v1: UPDATE_DOCS=1 cargo test -p dray-api schema -->
 
-[The API](api.md) is the guide. Fields and enum values have their JSON names here. In gRPC, the package is `dray.v1`, `pageSize` is
+[The API](api.md) is the guide. Fields and enum values have their JSON names here. In gRPC, the \
+package is `dray.v1`, `pageSize` is
 `page_size`, and the task phase `backOff` is `TASK_PHASE_BACK_OFF`.
 ";
 
@@ -33,7 +34,8 @@ pub(super) fn page() -> String {
     let calls: String = services.iter().map(|of| service(of, &routes)).collect();
 
     format!(
-        "{INTRODUCTION}\n{contents}- [Types](#types)\n- [Error reasons](#error-reasons)\n{calls}{}{}",
+        "{INTRODUCTION}\n{contents}- [Types](#types)\n- [Error reasons](#error-reasons)\n\
+         {calls}{}{}",
         types(),
         reasons()
     )
@@ -154,7 +156,8 @@ fn reasons() -> String {
     };
     let rows: String = Reason::ALL.iter().map(row).collect();
     format!(
-        "\n## Error reasons\n\nA reason's name, code and meaning never change. [Errors](api.md#errors) has the HTTP status of each code.\n\n\
+        "\n## Error reasons\n\nA reason's name, code and meaning never change. \
+         [Errors](api.md#errors) has the HTTP status of each code.\n\n\
         | Reason | gRPC code | Meaning |\n| --- | --- | --- |\n{rows}"
     )
 }

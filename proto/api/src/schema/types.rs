@@ -10,7 +10,8 @@ use crate::descriptor::{
 };
 
 /// What `humantime` parses.
-const DURATION_PATTERN: &str = "^(0|( *[0-9]+(\\.[0-9]+)? *(nanos|nsec|ns|usec|us|µs|millis|msec|ms|seconds?|secs?|s|\
+const DURATION_PATTERN: &str = "^(0|( *[0-9]+(\\.[0-9]+)? \
+    *(nanos|nsec|ns|usec|us|µs|millis|msec|ms|seconds?|secs?|s|\
     minutes?|mins?|m|hours?|hrs?|h|days?|d|weeks?|wks?|w|months?|M|years?|yrs?|y))+ *)$";
 
 /// Which spellings of a value a schema allows.
@@ -37,7 +38,10 @@ pub(super) fn manifest_schema() -> Value {
         kinds.iter().filter_map(Kind::as_message).map(MessageDescriptor::name).collect();
     let mut schemas = Schemas::new(Spelling::Accepted);
     let case = |(kind, name): (&Kind, &&str)| {
-        let is_kind = json!({ "required": ["kind"], "properties": { "kind": { "pattern": in_any_case(&[name]) } } });
+        let is_kind = json!({
+            "required": ["kind"],
+            "properties": { "kind": { "pattern": in_any_case(&[name]) } },
+        });
         json!({ "if": is_kind, "then": schemas.of_kind(kind) })
     };
     let cases: Vec<Value> = kinds.iter().zip(&names).map(case).collect();
@@ -47,7 +51,10 @@ pub(super) fn manifest_schema() -> Value {
         "title": "Dray manifest",
         "type": "object",
         "required": ["apiVersion", "kind"],
-        "properties": { "apiVersion": schemas.one_of(&[API_VERSION]), "kind": schemas.one_of(&names) },
+        "properties": {
+            "apiVersion": schemas.one_of(&[API_VERSION]),
+            "kind": schemas.one_of(&names),
+        },
         "allOf": cases,
         "definitions": schemas.by_name,
     })
@@ -84,7 +91,10 @@ impl Schemas {
     pub(super) fn of_field(&mut self, field: &FieldDescriptor) -> Value {
         match field.kind() {
             Kind::Message(entry) if field.is_map() => {
-                json!({ "type": "object", "additionalProperties": self.of_kind(&entry.map_entry_value_field().kind()) })
+                json!({
+                    "type": "object",
+                    "additionalProperties": self.of_kind(&entry.map_entry_value_field().kind()),
+                })
             }
             kind if field.is_list() => json!({ "type": "array", "items": self.of_kind(&kind) }),
             kind => self.of_kind(&kind),
@@ -173,7 +183,10 @@ impl Schemas {
         match self.spelling {
             Spelling::Canonical => json!({ "type": "string", "enum": names }),
             Spelling::Accepted => {
-                json!({ "type": "string", "anyOf": [{ "enum": names }, { "pattern": in_any_case(names) }] })
+                json!({
+                    "type": "string",
+                    "anyOf": [{ "enum": names }, { "pattern": in_any_case(names) }],
+                })
             }
         }
     }

@@ -122,25 +122,36 @@ impl Path {
 /// `field` has its type's default, `field = value` has another one, and `field!` is required.
 /// `field as name` has another name in protobuf. The fields after `;` exist only in the model.
 macro_rules! structs {
-    ($($name:ident { $($field:ident $(as $wire:ident)? $(! $($required:lifetime)?)? $(= $default:expr)?,)+ $(; $own:ident)? })+) => {$(
+    ($(
+        $name:ident {
+            $($field:ident $(as $wire:ident)? $(! $($required:lifetime)?)? $(= $default:expr)?,)+
+            $(; $own:ident)?
+        }
+    )+) => {$(
         impl Message for $name {
             type Wire = wire::$name;
 
             fn read(wire: wire::$name, at: &mut Path) -> Option<Self> {
-                $(let $field = structs!(@read wire, at, [$($wire)? $field] $(= $default)? $(! $($required)?)?);)+
+                $(let $field = structs!(
+                    @read wire, at, [$($wire)? $field] $(= $default)? $(! $($required)?)?
+                );)+
                 Some($name { $($field: $field?,)+ $($own: Default::default())? })
             }
 
             fn write(self) -> wire::$name {
                 let mut wire = wire::$name::default();
-                $(structs!(@write wire, [$($wire)? $field], field::Field::into_field(self.$field));)+
+                $(structs!(
+                    @write wire, [$($wire)? $field], field::Field::into_field(self.$field)
+                );)+
                 wire
             }
         }
 
         field::message_field!($name);
     )+};
-    (@read $from:ident, $at:ident, [$name:ident $($model:ident)?] !) => { $at.require(stringify!($name), $from.$name) };
+    (@read $from:ident, $at:ident, [$name:ident $($model:ident)?] !) => {
+        $at.require(stringify!($name), $from.$name)
+    };
     (@read $from:ident, $at:ident, [$name:ident $($model:ident)?] = $default:expr) => {
         Some($at.read(stringify!($name), $from.$name).unwrap_or_else(|| $default))
     };

@@ -1,7 +1,8 @@
 //! Deletes namespaces.
 //!
 //! ```text
-//! exists --delete--> deleting: its workloads stop --the last one is removed--> gone, with all else in it
+//! exists --delete--> deleting: its workloads stop
+//!                       '--the last one is removed--> gone, with all else in it
 //! ```
 
 use dray_model::object::StoredObject;

@@ -21,7 +21,10 @@ pub(super) fn check_all_open(state: &State, op: &Op) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses a namespace that doesn't exist or is being deleted.
+/// Checks that a namespace accepts new objects.
+///
+/// # Errors
+/// `UnknownNamespace` if it doesn't exist, and `NamespaceBeingDeleted` during its deletion.
 pub fn check_open(state: &State, name: &str) -> Result<(), Refusal> {
     match state.namespace(name) {
         None => Err(Refusal::UnknownNamespace { name: name.into() }),
@@ -33,7 +36,8 @@ pub fn check_open(state: &State, name: &str) -> Result<(), Refusal> {
 }
 
 fn creates(op: &Op, name: &str) -> bool {
-    matches!(op, Op::PutObject(object) if object.spec.kind() == ObjectSpec::NAMESPACE && object.name == name)
+    matches!(op, Op::PutObject(object)
+        if object.spec.kind() == ObjectSpec::NAMESPACE && object.name == name)
         || op.nested().iter().any(|step| creates(step, name))
 }
 

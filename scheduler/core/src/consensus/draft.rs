@@ -34,6 +34,9 @@ pub struct EncodedSnapshot {
 
 impl SnapshotDraft {
     /// Serializes the Raft snapshot. This is slow for a large cluster state.
+    ///
+    /// # Errors
+    /// Fails if the state can't be written as JSON or compressed, which indicates a bug.
     pub fn finish(self) -> Result<EncodedSnapshot, EncodeError> {
         let snapshot = snapshot_of(&self.tables, self.term)?;
         let fingerprint = codec::fingerprint(self.tables);

@@ -55,7 +55,8 @@ impl Caddyfile {
 
     pub fn render(&self) -> String {
         let status = format!(
-            ":{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond {} 200\n\trespond 404\n}}\n{OTHER_HOSTS}",
+            ":{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond {} 200\n\trespond 404\n}}\n\
+             {OTHER_HOSTS}",
             self.status_path()
         );
         let all =
@@ -129,7 +130,8 @@ impl Site<'_> {
         };
 
         Some(format!(
-            "http://{} {{\n\t@direct header Host {direct}\n\tredir @direct https://{{host}}:{https}{{uri}} 308\n\
+            "http://{} {{\n\t@direct header Host {direct}\n\
+             \tredir @direct https://{{host}}:{https}{{uri}} 308\n\
              \tredir https://{{host}}{{uri}} 308\n}}\n",
             self.host
         ))
@@ -180,7 +182,8 @@ fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> Str
     let refresh_ms = TASKS_REFRESH_INTERVAL.as_millis();
 
     format!(
-        "{text}reverse_proxy {fallback}{{\n\tdynamic a tasks.{name}. {port} {{\n\t\trefresh {refresh_ms}ms\n\t\tversions ipv4\n\
+        "{text}reverse_proxy {fallback}{{\n\tdynamic a tasks.{name}. {port} {{\n\
+         \t\trefresh {refresh_ms}ms\n\t\tversions ipv4\n\
          \t\tresolvers tcp/{resolver}:53\n\t}}\n{policy}\
          \tlb_try_duration 30s\n\tlb_try_interval 100ms\n\tstream_close_delay 87600h\n\
          \ttransport http {{\n\t\tdial_timeout 500ms\n{versions}\t}}\n}}"

@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! a new revision --> replace <--> wait --all tasks are steady--> settled
-//!                       |-----------'--a new task fails--> roll back to the old revision, or pause the update
+//!                       |-----------'--a new task fails--> roll back to the old revision,
+//!                                                          or pause the update
 //! ```
 //!
 //! With `order: startFirst`, surge tasks run for the duration of the update. They are created

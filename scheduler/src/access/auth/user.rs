@@ -60,6 +60,9 @@ impl Identity {
 
 impl Credential {
     /// Parses the value of an `Authorization` header.
+    ///
+    /// # Errors
+    /// `Malformed` unless the value is `Bearer` and a token in Dray's format.
     pub fn of_header(header: &str) -> Result<Credential, AuthenticationError> {
         let (scheme, text) = header.split_once(' ').ok_or(AuthenticationError::Malformed)?;
         match text.trim().splitn(4, '_').collect::<Vec<_>>()[..] {
@@ -70,6 +73,11 @@ impl Credential {
         }
     }
 
+    /// Looks up the user whom this credential identifies in `state`.
+    ///
+    /// # Errors
+    /// Fails if a token is unknown or has expired, or if a certificate's user doesn't exist or may
+    /// not use certificates. The Unix socket is always accepted.
     pub fn authenticate(
         &self,
         state: &State,

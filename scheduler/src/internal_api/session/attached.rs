@@ -130,19 +130,25 @@ impl ActiveSession {
             // message.
             tokio::select! {
                 message = messages.message() => match message {
-                    Ok(Some(message)) => if let Err(status) = self.handle_message(message) { return Some(status) },
+                    Ok(Some(message)) => if let Err(status) = self.handle_message(message) {
+                        return Some(status)
+                    },
                     Ok(None) | Err(_) => return None,
                 },
                 // A report may be lost, so end the session: the agent reports everything when it
                 // reconnects.
-                Some(result) = self.proposals.next() => if let Err(error) = result { return Some(error.into()) },
+                Some(result) = self.proposals.next() => if let Err(error) = result {
+                    return Some(error.into())
+                },
                 Some(confirmed) = self.confirming.next() => self.acknowledge(confirmed),
                 () = signals.changed.notified(), if !changed => changed = true,
                 _ = refresh.tick(), if self.lacks_images && !changed => changed = true,
                 permit = queue.reserve(), if changed => {
                     let Ok(permit) = permit else { return None };
                     changed = false;
-                    if let Some(message) = self.next_assignment() { permit.send(Ok(message.into())) }
+                    if let Some(message) = self.next_assignment() {
+                        permit.send(Ok(message.into()))
+                    }
                 }
                 _ = &mut signals.ended => return Some(self.superseded()),
                 () = queue.closed() => return None,

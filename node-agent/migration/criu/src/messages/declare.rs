@@ -34,6 +34,9 @@ macro_rules! messages {
 macro_rules! accessors {
     ($(#[$doc:meta])* required $getter:ident $(, $setter:ident)?: $type:ty = $number:literal) => {
         $(#[$doc])*
+        ///
+        /// # Errors
+        /// Fails if the field is duplicated or invalid, or is missing and its type has no default.
         pub fn $getter(&self) -> Result<$type, MalformedMessage> {
             self.0.required($number)
         }
@@ -44,6 +47,9 @@ macro_rules! accessors {
     };
     ($(#[$doc:meta])* optional $getter:ident $(, $setter:ident)?: $type:ty = $number:literal) => {
         $(#[$doc])*
+        ///
+        /// # Errors
+        /// Fails if the field is duplicated or invalid.
         pub fn $getter(&self) -> Result<Option<$type>, MalformedMessage> {
             self.0.optional($number)
         }
@@ -65,6 +71,10 @@ macro_rules! accessors {
     ($(#[$doc:meta])* editable $getter:ident, $editor:ident: $type:ty = $number:literal) => {
         accessors!($(#[$doc])* repeated $getter: $type = $number);
 
+        /// Applies `edit` to each nested message of the field, in place.
+        ///
+        /// # Errors
+        /// Fails if a value is not a message, or `edit` fails. Earlier messages stay edited.
         pub fn $editor(
             &mut self,
             edit: impl FnMut(&mut $type) -> Result<(), MalformedMessage>,

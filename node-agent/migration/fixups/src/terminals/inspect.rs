@@ -51,6 +51,10 @@ pub(super) enum TerminalDevice {
 
 impl ProcessTerminals {
     /// Reads the terminal state of process `pid` and of the listed descriptors.
+    ///
+    /// # Errors
+    /// Fails if the process has exited, or its `stat` or `status` in `/proc` can't be parsed.
+    /// Descriptors that can't be duplicated are skipped.
     pub fn read(pid: i32, descriptors: &[i32]) -> io::Result<Self> {
         let stat = Stat::from_read(fs::read(format!("/proc/{pid}/stat"))?.as_slice())
             .map_err(io::Error::other)?;

@@ -4,11 +4,12 @@
 //! At that stage, the processes are still running CRIU's code. Three kinds of syscalls are
 //! intercepted:
 //!
-//! | syscall | what CRIU does | what the tracer does |
-//! | --- | --- | --- |
-//! | `clone3`, `getpgrp` | forks a child; has forked all children | first makes init create the terminals, or a leader acquire its own |
-//! | `openat` of `ptmx` | creates terminals until one has the wanted index | returns our masters instead, lowest index first |
-//! | `ioctl(TIOCSPTLCK)` | keeps the terminal that it created last | closes our copy of that master |
+//! - `clone3` and `getpgrp`: CRIU forks a child, or has forked all children. The tracer first makes
+//!   init create the terminals, or a leader acquire its own.
+//! - `openat` of `ptmx`: CRIU creates terminals until one has the wanted index. The tracer returns
+//!   our masters instead, lowest index first.
+//! - `ioctl(TIOCSPTLCK)`: CRIU keeps the terminal that it created last. The tracer closes our copy
+//!   of that master.
 
 use std::collections::BTreeMap;
 use std::fs::File;

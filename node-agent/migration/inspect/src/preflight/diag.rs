@@ -147,6 +147,10 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
 
 /// Returns the addresses that the network namespace of `pid` has TCP connections with, or `None` if
 /// it has a UDP socket, which may talk to any.
+///
+/// # Errors
+/// Fails if the process has exited, its network namespace can't be entered, or the sock_diag(7)
+/// query fails.
 pub fn peer_addresses(pid: i32) -> io::Result<Option<BTreeSet<IpAddr>>> {
     // Not every kernel has sock_diag for UDP, or IPv6.
     let counters = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}"));

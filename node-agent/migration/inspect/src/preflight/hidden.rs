@@ -17,6 +17,10 @@ const TMPFILE_BYTES_MAX: u64 = 256 << 20;
 
 /// Waits until a frozen container has no AIO request in flight, or returns a blocker. CRIU would
 /// lose such a request. Call this before the last copy of memory and files, which requests change.
+///
+/// # Errors
+/// Fails if the processes can't be listed, or their AIO contexts can't be read from the kernel. A
+/// request that takes too long is a blocker, not an error.
 pub fn wait_for_aio(freezer: &Freezer) -> io::Result<Option<Blocker>> {
     let deadline = Instant::now() + AIO_TIMEOUT;
     for pid in freezer.pids().map_err(io::Error::other)? {

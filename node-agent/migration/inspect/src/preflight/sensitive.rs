@@ -16,11 +16,19 @@ const SQLITE_HEADER: [u8; 16] = *b"SQLite format 3\0";
 const SQLITE_PAGE_BYTES_MIN: u64 = 512;
 
 /// Returns a file on one of `devices` that one of the processes has locked, or open as a database.
+///
+/// # Errors
+/// Fails if an open file can't be inspected. Processes that exit and descriptors that are closed
+/// meanwhile are skipped.
 pub fn find_sensitive_file(pids: &[i32], devices: &[u64]) -> io::Result<Option<PathBuf>> {
     find_among(pids, devices, Path::is_absolute)
 }
 
 /// Returns a lock file of Lucene on one of `devices`.
+///
+/// # Errors
+/// Fails if an open file with the name of such a lock can't be inspected, unless it was closed
+/// meanwhile.
 pub fn find_lucene_lock(pids: &[i32], devices: &[u64]) -> io::Result<Option<PathBuf>> {
     find_among(pids, devices, is_lucene_lock)
 }

@@ -12,6 +12,9 @@ use super::{Blocker, PreflightError, PreflightReport, facts, scan_repeatedly};
 use crate::spec::DumpSpec;
 
 /// Like [`find_shared_locks`], but ignores locks that a running container holds only briefly.
+///
+/// # Errors
+/// Fails like [`find_shared_locks`], in any of the repeated scans.
 pub fn confirm_shared_locks(
     spec: &DumpSpec,
     shared: &[PathBuf],
@@ -22,6 +25,9 @@ pub fn confirm_shared_locks(
 }
 
 /// Returns a blocker for each process that holds a lock in one of the container's `shared` mounts.
+///
+/// # Errors
+/// Fails if the processes can't be listed, or the descriptors of a living process can't be read.
 pub fn find_shared_locks(
     spec: &DumpSpec,
     shared: &[PathBuf],

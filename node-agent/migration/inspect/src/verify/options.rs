@@ -88,67 +88,126 @@ const CHANGED_BY_DUMP: OptionGroup = OptionGroup {
 /// buffer size changes `SO_BUF_LOCK`.
 #[rustfmt::skip]
 const GROUPS: [OptionGroup; 11] = [
-    OptionGroup { level: IPPROTO_IP, applies: |socket| socket.is_ip(), options: &[
-        ("IP_TOS", 1, OFF), ("IP_TTL", 2, &[64]), ("IP_MTU_DISCOVER", 10, ON), ("IP_RECVERR", 11, OFF), ("IP_FREEBIND", 15, OFF),
-        ("IP_TRANSPARENT", 19, OFF), ("IP_MINTTL", 21, OFF), ("IP_BIND_ADDRESS_NO_PORT", 24, OFF), ("IP_LOCAL_PORT_RANGE", 51, OFF),
-        ("IP_PKTINFO", 8, OFF),
-    ] },
-    OptionGroup { level: IPPROTO_IP, applies: |socket| socket.is_ip() && !socket.is_tcp(), options: &[
-        ("IP_HDRINCL", 3, OFF), ("IP_RECVOPTS", 6, OFF), ("IP_RETOPTS", 7, OFF), ("IP_RECVTTL", 12, OFF),
-        ("IP_RECVTOS", 13, OFF), ("IP_RECVORIGDSTADDR", 20, OFF), ("IP_CHECKSUM", 23, OFF), ("IP_RECVFRAGSIZE", 25, OFF),
-        ("IP_RECVERR_RFC4884", 26, OFF), ("IP_MULTICAST_IF", 32, OFF), ("IP_MULTICAST_TTL", 33, ON), ("IP_MULTICAST_LOOP", 34, ON),
-        ("IP_MULTICAST_ALL", 49, ALWAYS), ("IP_UNICAST_IF", 50, OFF), ("IP_PASSSEC", 18, OFF),
-    ] },
-    OptionGroup { level: IPPROTO_IPV6, applies: |socket| socket.family == AF_INET6, options: &[
-        ("IPV6_UNICAST_HOPS", 16, &[64]), ("IPV6_MTU_DISCOVER", 23, ON), ("IPV6_RECVERR", 25, OFF), ("IPV6_V6ONLY", 26, OFF),
-        ("IPV6_TCLASS", 67, OFF), ("IPV6_MINHOPCOUNT", 73, OFF),
-    ] },
-    OptionGroup { level: IPPROTO_IPV6, applies: |socket| socket.family == AF_INET6 && !socket.is_tcp(), options: &[
-        ("IPV6_FLOWINFO", 11, OFF), ("IPV6_MULTICAST_IF", 17, OFF), ("IPV6_MULTICAST_HOPS", 18, ON), ("IPV6_MULTICAST_LOOP", 19, ON),
-        ("IPV6_MULTICAST_ALL", 29, ON), ("IPV6_RECVPKTINFO", 49, OFF), ("IPV6_RECVHOPLIMIT", 51, OFF), ("IPV6_RECVHOPOPTS", 53, OFF),
-        ("IPV6_RECVRTHDR", 56, OFF), ("IPV6_RECVDSTOPTS", 58, OFF), ("IPV6_RECVPATHMTU", 60, OFF), ("IPV6_DONTFRAG", 62, OFF),
-        ("IPV6_RECVTCLASS", 66, OFF), ("IPV6_RECVORIGDSTADDR", 74, OFF), ("IPV6_UNICAST_IF", 76, OFF), ("IPV6_RECVFRAGSIZE", 77, OFF),
-        ("IPV6_2292PKTINFO", 2, OFF), ("IPV6_2292HOPOPTS", 3, OFF), ("IPV6_2292DSTOPTS", 4, OFF),
-        ("IPV6_2292RTHDR", 5, OFF), ("IPV6_2292HOPLIMIT", 8, OFF), ("IPV6_RECVERR_RFC4884", 31, OFF),
-        ("IPV6_FLOWINFO_SEND", 33, OFF),
-    ] },
-    OptionGroup { level: IPPROTO_TCP, applies: |socket| socket.is_tcp(), options: &[
-        ("TCP_NODELAY", 1, OFF), ("TCP_CORK", 3, OFF), ("TCP_KEEPIDLE", 4, &[7200]), ("TCP_KEEPINTVL", 5, &[75]),
-        ("TCP_KEEPCNT", 6, &[9]), ("TCP_SYNCNT", 7, &[6]), ("TCP_LINGER2", 8, &[60]), ("TCP_THIN_LINEAR_TIMEOUTS", 16, OFF),
-        ("TCP_USER_TIMEOUT", 18, OFF), ("TCP_NOTSENT_LOWAT", 25, OFF), ("TCP_INQ", 36, OFF), ("TCP_TX_DELAY", 37, OFF),
-        ("TCP_RTO_MAX_MS", 44, &[120_000]), ("TCP_RTO_MIN_US", 45, &[200_000]), ("TCP_DELACK_MAX_US", 46, &[200_000]),
-    ] },
+    OptionGroup {
+        level: IPPROTO_IP,
+        applies: |socket| socket.is_ip(),
+        options: &[
+            ("IP_TOS", 1, OFF), ("IP_TTL", 2, &[64]), ("IP_MTU_DISCOVER", 10, ON),
+            ("IP_RECVERR", 11, OFF), ("IP_FREEBIND", 15, OFF), ("IP_TRANSPARENT", 19, OFF),
+            ("IP_MINTTL", 21, OFF), ("IP_BIND_ADDRESS_NO_PORT", 24, OFF),
+            ("IP_LOCAL_PORT_RANGE", 51, OFF), ("IP_PKTINFO", 8, OFF),
+        ],
+    },
+    OptionGroup {
+        level: IPPROTO_IP,
+        applies: |socket| socket.is_ip() && !socket.is_tcp(),
+        options: &[
+            ("IP_HDRINCL", 3, OFF), ("IP_RECVOPTS", 6, OFF), ("IP_RETOPTS", 7, OFF),
+            ("IP_RECVTTL", 12, OFF), ("IP_RECVTOS", 13, OFF), ("IP_RECVORIGDSTADDR", 20, OFF),
+            ("IP_CHECKSUM", 23, OFF), ("IP_RECVFRAGSIZE", 25, OFF), ("IP_RECVERR_RFC4884", 26, OFF),
+            ("IP_MULTICAST_IF", 32, OFF), ("IP_MULTICAST_TTL", 33, ON),
+            ("IP_MULTICAST_LOOP", 34, ON), ("IP_MULTICAST_ALL", 49, ALWAYS),
+            ("IP_UNICAST_IF", 50, OFF), ("IP_PASSSEC", 18, OFF),
+        ],
+    },
+    OptionGroup {
+        level: IPPROTO_IPV6,
+        applies: |socket| socket.family == AF_INET6,
+        options: &[
+            ("IPV6_UNICAST_HOPS", 16, &[64]), ("IPV6_MTU_DISCOVER", 23, ON),
+            ("IPV6_RECVERR", 25, OFF), ("IPV6_V6ONLY", 26, OFF), ("IPV6_TCLASS", 67, OFF),
+            ("IPV6_MINHOPCOUNT", 73, OFF),
+        ],
+    },
+    OptionGroup {
+        level: IPPROTO_IPV6,
+        applies: |socket| socket.family == AF_INET6 && !socket.is_tcp(),
+        options: &[
+            ("IPV6_FLOWINFO", 11, OFF), ("IPV6_MULTICAST_IF", 17, OFF),
+            ("IPV6_MULTICAST_HOPS", 18, ON), ("IPV6_MULTICAST_LOOP", 19, ON),
+            ("IPV6_MULTICAST_ALL", 29, ON), ("IPV6_RECVPKTINFO", 49, OFF),
+            ("IPV6_RECVHOPLIMIT", 51, OFF), ("IPV6_RECVHOPOPTS", 53, OFF),
+            ("IPV6_RECVRTHDR", 56, OFF), ("IPV6_RECVDSTOPTS", 58, OFF),
+            ("IPV6_RECVPATHMTU", 60, OFF), ("IPV6_DONTFRAG", 62, OFF), ("IPV6_RECVTCLASS", 66, OFF),
+            ("IPV6_RECVORIGDSTADDR", 74, OFF), ("IPV6_UNICAST_IF", 76, OFF),
+            ("IPV6_RECVFRAGSIZE", 77, OFF), ("IPV6_2292PKTINFO", 2, OFF),
+            ("IPV6_2292HOPOPTS", 3, OFF), ("IPV6_2292DSTOPTS", 4, OFF), ("IPV6_2292RTHDR", 5, OFF),
+            ("IPV6_2292HOPLIMIT", 8, OFF), ("IPV6_RECVERR_RFC4884", 31, OFF),
+            ("IPV6_FLOWINFO_SEND", 33, OFF),
+        ],
+    },
+    OptionGroup {
+        level: IPPROTO_TCP,
+        applies: |socket| socket.is_tcp(),
+        options: &[
+            ("TCP_NODELAY", 1, OFF), ("TCP_CORK", 3, OFF), ("TCP_KEEPIDLE", 4, &[7200]),
+            ("TCP_KEEPINTVL", 5, &[75]), ("TCP_KEEPCNT", 6, &[9]), ("TCP_SYNCNT", 7, &[6]),
+            ("TCP_LINGER2", 8, &[60]), ("TCP_THIN_LINEAR_TIMEOUTS", 16, OFF),
+            ("TCP_USER_TIMEOUT", 18, OFF), ("TCP_NOTSENT_LOWAT", 25, OFF), ("TCP_INQ", 36, OFF),
+            ("TCP_TX_DELAY", 37, OFF), ("TCP_RTO_MAX_MS", 44, &[120_000]),
+            ("TCP_RTO_MIN_US", 45, &[200_000]), ("TCP_DELACK_MAX_US", 46, &[200_000]),
+        ],
+    },
     // Listeners only: on a connection, the kernel changes these options or they have already taken
     // effect.
-    OptionGroup { level: IPPROTO_TCP, applies: |socket| socket.is_tcp() && socket.listens, options: &[
-        ("TCP_MAXSEG", 2, &[536]), ("TCP_DEFER_ACCEPT", 9, OFF), ("TCP_WINDOW_CLAMP", 10, OFF), ("TCP_FASTOPEN", 23, OFF),
-        ("TCP_SAVE_SYN", 27, OFF), ("TCP_FASTOPEN_NO_COOKIE", 34, OFF),
-    ] },
-    OptionGroup { level: IPPROTO_UDP, applies: |socket| socket.is_ip() && socket.protocol == IPPROTO_UDP, options: &[
-        ("UDP_CORK", 1, OFF), ("UDP_NO_CHECK6_TX", 101, OFF), ("UDP_NO_CHECK6_RX", 102, OFF), ("UDP_SEGMENT", 103, OFF),
-        ("UDP_GRO", 104, OFF), ("UDP_ENCAP", 100, OFF),
-    ] },
-    OptionGroup { level: SOL_NETLINK, applies: |socket| socket.family == libc::AF_NETLINK, options: &[
-        ("NETLINK_PKTINFO", 3, OFF), ("NETLINK_BROADCAST_ERROR", 4, OFF), ("NETLINK_NO_ENOBUFS", 5, OFF),
-        ("NETLINK_CAP_ACK", 10, OFF), ("NETLINK_EXT_ACK", 11, OFF), ("NETLINK_GET_STRICT_CHK", 12, OFF),
-    ] },
-    OptionGroup { level: SOL_SOCKET, applies: |socket| socket.family == libc::AF_UNIX, options: &[
-        ("SO_PASSCRED", 16, OFF), ("SO_PASSSEC", 34, OFF), ("SO_PASSPIDFD", 76, OFF), ("SO_PASSRIGHTS", 83, ON),
-    ] },
+    OptionGroup {
+        level: IPPROTO_TCP,
+        applies: |socket| socket.is_tcp() && socket.listens,
+        options: &[
+            ("TCP_MAXSEG", 2, &[536]), ("TCP_DEFER_ACCEPT", 9, OFF), ("TCP_WINDOW_CLAMP", 10, OFF),
+            ("TCP_FASTOPEN", 23, OFF), ("TCP_SAVE_SYN", 27, OFF),
+            ("TCP_FASTOPEN_NO_COOKIE", 34, OFF),
+        ],
+    },
+    OptionGroup {
+        level: IPPROTO_UDP,
+        applies: |socket| socket.is_ip() && socket.protocol == IPPROTO_UDP,
+        options: &[
+            ("UDP_CORK", 1, OFF), ("UDP_NO_CHECK6_TX", 101, OFF), ("UDP_NO_CHECK6_RX", 102, OFF),
+            ("UDP_SEGMENT", 103, OFF), ("UDP_GRO", 104, OFF), ("UDP_ENCAP", 100, OFF),
+        ],
+    },
+    OptionGroup {
+        level: SOL_NETLINK,
+        applies: |socket| socket.family == libc::AF_NETLINK,
+        options: &[
+            ("NETLINK_PKTINFO", 3, OFF), ("NETLINK_BROADCAST_ERROR", 4, OFF),
+            ("NETLINK_NO_ENOBUFS", 5, OFF), ("NETLINK_CAP_ACK", 10, OFF),
+            ("NETLINK_EXT_ACK", 11, OFF), ("NETLINK_GET_STRICT_CHK", 12, OFF),
+        ],
+    },
+    OptionGroup {
+        level: SOL_SOCKET,
+        applies: |socket| socket.family == libc::AF_UNIX,
+        options: &[
+            ("SO_PASSCRED", 16, OFF), ("SO_PASSSEC", 34, OFF), ("SO_PASSPIDFD", 76, OFF),
+            ("SO_PASSRIGHTS", 83, ON),
+        ],
+    },
     // TCP autotunes its buffer sizes.
-    OptionGroup { level: SOL_SOCKET, applies: |socket| !socket.is_tcp(), options: &[
-        ("SO_SNDBUF", 7, ALWAYS), ("SO_RCVBUF", 8, ALWAYS), ("SO_TIMESTAMP_NEW", 63, OFF),
-        ("SO_TIMESTAMPNS_NEW", 64, OFF), ("SO_RCVPRIORITY", 82, OFF),
-    ] },
-    OptionGroup { level: SOL_SOCKET, applies: |_| true, options: &[
-        ("SO_DONTROUTE", 5, OFF), ("SO_BROADCAST", 6, OFF), ("SO_KEEPALIVE", 9, OFF), ("SO_OOBINLINE", 10, OFF),
-        ("SO_NO_CHECK", 11, OFF), ("SO_PRIORITY", 12, OFF), ("SO_LINGER", 13, &[0; 2]), ("SO_REUSEPORT", 15, ALWAYS),
-        ("SO_RCVLOWAT", 18, ON), ("SO_RCVTIMEO", 20, &[0; 4]), ("SO_SNDTIMEO", 21, &[0; 4]), ("SO_TIMESTAMP", 29, OFF),
-        ("SO_TIMESTAMPNS", 35, OFF), ("SO_MARK", 36, OFF), ("SO_TIMESTAMPING", 37, OFF), ("SO_RXQ_OVFL", 40, OFF),
-        ("SO_LOCK_FILTER", 44, OFF), ("SO_SELECT_ERR_QUEUE", 45, OFF), ("SO_BUSY_POLL", 46, OFF), ("SO_MAX_PACING_RATE", 47, &[-1; 2]),
-        ("SO_ZEROCOPY", 60, OFF), ("SO_TXTIME", 61, &[0; 2]), ("SO_BINDTOIFINDEX", 62, OFF), ("SO_BUF_LOCK", 72, ALWAYS),
-        ("SO_RCVMARK", 75, OFF),
-    ] },
+    OptionGroup {
+        level: SOL_SOCKET,
+        applies: |socket| !socket.is_tcp(),
+        options: &[
+            ("SO_SNDBUF", 7, ALWAYS), ("SO_RCVBUF", 8, ALWAYS), ("SO_TIMESTAMP_NEW", 63, OFF),
+            ("SO_TIMESTAMPNS_NEW", 64, OFF), ("SO_RCVPRIORITY", 82, OFF),
+        ],
+    },
+    OptionGroup {
+        level: SOL_SOCKET,
+        applies: |_| true,
+        options: &[
+            ("SO_DONTROUTE", 5, OFF), ("SO_BROADCAST", 6, OFF), ("SO_KEEPALIVE", 9, OFF),
+            ("SO_OOBINLINE", 10, OFF), ("SO_NO_CHECK", 11, OFF), ("SO_PRIORITY", 12, OFF),
+            ("SO_LINGER", 13, &[0; 2]), ("SO_REUSEPORT", 15, ALWAYS), ("SO_RCVLOWAT", 18, ON),
+            ("SO_RCVTIMEO", 20, &[0; 4]), ("SO_SNDTIMEO", 21, &[0; 4]), ("SO_TIMESTAMP", 29, OFF),
+            ("SO_TIMESTAMPNS", 35, OFF), ("SO_MARK", 36, OFF), ("SO_TIMESTAMPING", 37, OFF),
+            ("SO_RXQ_OVFL", 40, OFF), ("SO_LOCK_FILTER", 44, OFF), ("SO_SELECT_ERR_QUEUE", 45, OFF),
+            ("SO_BUSY_POLL", 46, OFF), ("SO_MAX_PACING_RATE", 47, &[-1; 2]),
+            ("SO_ZEROCOPY", 60, OFF), ("SO_TXTIME", 61, &[0; 2]), ("SO_BINDTOIFINDEX", 62, OFF),
+            ("SO_BUF_LOCK", 72, ALWAYS), ("SO_RCVMARK", 75, OFF),
+        ],
+    },
 ];
 
 /// A socket descriptor with its family, type, protocol and listening state.

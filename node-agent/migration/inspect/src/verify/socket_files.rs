@@ -36,6 +36,10 @@ pub(super) fn record(socket: BorrowedFd<'_>, subject: FactSubject, init: i32, in
 }
 
 /// Lists the files of a frozen container's Unix sockets, each as its open directory and its name.
+///
+/// # Errors
+/// Fails if a process has exited, a socket can't be duplicated, or a socket's directory can't be
+/// opened. Returns `InvalidFilename` if that directory's path isn't UTF-8.
 pub fn bound_sockets(init: i32, pids: &[i32]) -> io::Result<Vec<(OwnedFd, OsString)>> {
     let mut paths = BTreeSet::new();
     for &pid in pids {

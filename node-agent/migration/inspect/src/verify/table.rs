@@ -26,7 +26,8 @@ macro_rules! compared {
             $(#[doc = $what] $row,)*
         }
 
-        const COMPARED: &[(Row, &str, RestoredBy, &str)] = &[$((Row::$row, $name, RestoredBy::$restored_by, $what),)*];
+        const COMPARED: &[(Row, &str, RestoredBy, &str)] =
+            &[$((Row::$row, $name, RestoredBy::$restored_by, $what),)*];
     };
 }
 

@@ -45,7 +45,11 @@ impl FileChecksums {
     }
 
     /// Compares the first `pages` of a file, through `mapped`, which must cover them. The target
-    /// must then drop the pages that aren't present, and after an error all of them.
+    /// must then drop the pages that aren't present.
+    ///
+    /// # Errors
+    /// Fails if the file's holes can't be found or its data can't be read. All checksums are then
+    /// forgotten, so the target must drop all pages.
     pub fn compare(
         &mut self,
         file: &File,
@@ -60,6 +64,9 @@ impl FileChecksums {
     }
 
     /// Returns those of `pages` that differ from the target's copy.
+    ///
+    /// # Errors
+    /// Returns the errors of pread(2). Pages beyond the end of the file count as zero.
     pub fn changed(&self, file: &File, pages: &Ranges) -> io::Result<Ranges> {
         let pages = pages.iter().map(|span| bytes_to_pages(span.start)..bytes_to_pages(span.end));
         self.compare_all(file, None, &Vec::from_iter(pages.flat_map(chunks_of)))

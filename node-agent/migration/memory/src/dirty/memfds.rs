@@ -167,6 +167,9 @@ fn id(file: &Metadata) -> [u64; 2] {
 
 /// Opens a link in `/proc`, if it still leads to the unnamed file with this device and inode
 /// number.
+///
+/// # Errors
+/// Returns `NotFound` for every failure, whether the link leads elsewhere or can't be opened.
 pub fn open_unnamed(link: &Path, wanted: [u64; 2]) -> io::Result<File> {
     let same = open(link, |file, _| (id(file) == wanted).then_some(()));
     same.map(|(file, ())| file).ok_or_else(|| io::ErrorKind::NotFound.into())

@@ -38,6 +38,9 @@ impl ProcessIdentity {
 }
 
 /// Translates a host PID to the PID in the process's own PID namespace.
+///
+/// # Errors
+/// Fails if `/proc/PID/status` can't be read: with `ENOENT` or `ESRCH` if the process is gone.
 pub fn container_pid(pid: i32) -> io::Result<Option<u32>> {
     // The first line holds the process name, which need not be valid UTF-8.
     let status = fs::read(format!("/proc/{pid}/status"))?;

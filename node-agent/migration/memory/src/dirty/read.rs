@@ -103,6 +103,10 @@ pub fn read_pages<E>(
 }
 
 /// Copies `pages` of a file, by offset, to `sink`. Zero pages and those beyond the end are skipped.
+///
+/// # Errors
+/// Returns `Memfd` if the file can't be read, and `Sink` if `sink` fails. Earlier pages have been
+/// delivered by then.
 pub fn read_file_pages<E>(
     file: &File,
     pages: &Ranges,

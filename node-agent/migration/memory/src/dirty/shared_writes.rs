@@ -5,10 +5,10 @@
 //!
 //! | change | trace |
 //! | --- | --- |
-//! | exit, exec, fork, munmap(2), mremap(2) | a mapping is gone, or has another [`Vma::generation`] |
+//! | exit, exec, fork, munmap(2), mremap(2) | a mapping is gone or has a new [`Vma::generation`] |
 //! | a mapping in any other process | the kernel counts more writable mappings |
 //! | mmap(2) that is undone before the next scan | a record in the [`MmapLog`] |
-//! | write(2), truncation, a punched hole | the kernel removes the file's capabilities, an empty set |
+//! | write(2), truncation, a punched hole | the file loses its (empty) set of capabilities |
 //! | the same, if the task sets those again | an inotify event |
 
 use std::fs::{File, Metadata};

@@ -65,6 +65,10 @@ impl DirtyPageTracker {
     /// Runs the fast first phase of a dirty-page scan, which collects the kernel's dirty bits. Call
     /// [`DirtyPageTracker::compare`] next, or the following scan reports the same pages again. If
     /// the container was frozen, it must stay frozen until then, but CRIU may dump it meanwhile.
+    ///
+    /// # Errors
+    /// Returns `List` if the freezer can't be read, and `Process` if a frozen process can't be
+    /// scanned. A running process that can't be scanned is omitted.
     pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;

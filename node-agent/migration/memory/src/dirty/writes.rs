@@ -33,6 +33,10 @@ impl WriteTracker {
     }
 
     /// Scans a running process, and rearms the tracking.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the process has exited or isn't 64-bit, and `Unsupported` without
+    /// dirty tracking. After any error, the caller must treat all pages as written.
     pub fn scan(&mut self, mappings: &[Span]) -> io::Result<ScannedPages> {
         let identity = ProcessIdentity::read(self.pid)?.ok_or(io::ErrorKind::NotFound)?;
         if identity != self.tracked.identity {
@@ -60,6 +64,10 @@ impl WriteTracker {
     }
 
     /// Scans a frozen process. `files` are those of its mappings that have a file.
+    ///
+    /// # Errors
+    /// Returns `Unsupported` without dirty tracking, and fails if the process's pagemap can't be
+    /// read.
     pub fn scan_frozen(&mut self, mappings: &[Span], files: &Ranges) -> io::Result<ScannedPages> {
         let mut found = match self.method {
             DirtyTracking::WriteProtect => self.scan_passively(mappings, files)?,

@@ -31,6 +31,10 @@ const PAGEMAP_READ_BYTES_MAX: u64 = 64 << 20;
 /// Excludes the memory ranges `excluded` from a dump until CRIU exits. CRIU must be running as
 /// process `criu`, dumping to `images`, and waiting for a hook reply. The returned flag is set once
 /// the exclusion is active.
+///
+/// # Errors
+/// Fails if the CRIU process can't be accessed, or the supervisor thread can't be started. If the
+/// gate or the filter can't be set up, the flag stays unset and CRIU dumps the memory too.
 pub fn exclude_memory(
     criu: i32,
     images: &Path,

@@ -27,7 +27,10 @@ pub enum ServeError {
     #[error("the container's memory is lost: {0}")]
     Lost(String),
     /// The container stayed out of memory for longer than [`OUT_OF_MEMORY_TIMEOUT`].
-    #[error("failed to load memory pages: the container was out of memory for {} s", OUT_OF_MEMORY_TIMEOUT.as_secs())]
+    #[error(
+        "failed to load memory pages: the container was out of memory for {} s",
+        OUT_OF_MEMORY_TIMEOUT.as_secs()
+    )]
     NoMemory,
     /// The bookkeeping of the pager (userfaultfd handler) exceeded its memory budget. It has a
     /// budget because it isn't charged to the container's memory limit.

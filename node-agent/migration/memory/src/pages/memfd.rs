@@ -89,6 +89,10 @@ impl MemfdOrigin {
 
 impl ReceivedMemfd {
     /// Gives a deleted file its temporary name in `dir`.
+    ///
+    /// # Errors
+    /// Returns the errors of linkat(2): `EEXIST` if the name is taken, or `EXDEV` if `dir` is on
+    /// another mount.
     pub fn link(&self, dir: &Path) -> io::Result<()> {
         Ok(linkat(&self.file, "", CWD, dir.join(self.origin.stand_in()), AtFlags::EMPTY_PATH)?)
     }
@@ -97,6 +101,10 @@ impl ReceivedMemfd {
 impl IncomingMemfd {
     /// Creates an empty file whose pages are charged to the memory cgroup at `cgroup`. `unnamed_on`
     /// provides an `O_TMPFILE` on the file system of one of the container's mounts.
+    ///
+    /// # Errors
+    /// Returns `InvalidInput` for an unknown huge page size. Also fails if the file can't be
+    /// created, the cgroup can't be opened, or the allocator process can't be forked.
     pub fn create(
         origin: MemfdOrigin,
         cgroup: &Path,

@@ -100,6 +100,9 @@ impl SealedStore {
     }
 
     /// Opens the page store by reading and validating its index.
+    ///
+    /// # Errors
+    /// Returns `Read` if the index can't be read, and `Corrupt` if it is truncated or invalid.
     pub fn unseal(self) -> Result<UnsealedStore, UnsealError> {
         let mut index = File::from(self.index);
         let mut bytes = Vec::new();
@@ -115,18 +118,27 @@ impl SealedStore {
 
 impl UnsealedStore {
     /// Fills `bytes` from the page store at `offset`.
+    ///
+    /// # Errors
+    /// Returns `UnexpectedEof` if the range extends beyond the store, or an error of pread(2).
     pub fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         self.backing.read(offset, bytes)
     }
 
     /// Writes pages fetched from the source node to their reserved space at `offset` in the page
     /// store.
+    ///
+    /// # Errors
+    /// Returns the errors of pwrite(2), such as `ENOSPC`, or `UnexpectedEof` if the range needs a
+    /// spill file that the store lacks.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.backing.write(offset, bytes)
     }
 
     /// Frees the memory or disk space of a byte range of the page store, which then reads as zeros.
-    /// The file system must support hole punching.
+    ///
+    /// # Errors
+    /// Returns the errors of fallocate(2): `EOPNOTSUPP` if the file system can't punch holes.
     pub fn discard(&self, offset: u64, bytes: usize) -> io::Result<()> {
         self.backing.punch(offset, bytes)
     }

@@ -218,7 +218,10 @@ impl UnixSocket {
 
     fn listens_at(&self, address: &ByteBuf, maker: &Actor) -> bool {
         self.address.as_ref() == Some(address)
-            && matches!(&self.role, Role::Unconnected { listener: Some((actor, _)), .. } if actor == maker)
+            && matches!(
+                &self.role,
+                Role::Unconnected { listener: Some((actor, _)), .. } if actor == maker
+            )
     }
 
     fn open(&self, tables: &mut Tables<'_>) -> Place {

@@ -5,6 +5,10 @@ use crate::ranges::PAGE_BYTES;
 
 impl InjectionSession {
     /// Maps a scratch page in the tracee, calls `work` with its address, and unmaps it.
+    ///
+    /// # Errors
+    /// Fails if the injected mmap(2), `work` or munmap(2) fails, and returns the first error. The
+    /// page is unmapped even if `work` fails.
     pub fn with_scratch_page<T>(
         &mut self,
         work: impl FnOnce(&mut Self, u64) -> Result<T, InjectError>,

@@ -45,6 +45,10 @@ enum SessionState {
 impl InjectionSession {
     /// Opens the process's pidfd and memory and finds a `syscall` instruction, without attaching to
     /// it.
+    ///
+    /// # Errors
+    /// Returns `InjectError::Seize` or `Exited` if the process is gone or inaccessible, and
+    /// `NoInstruction` if its memory has no `syscall` instruction.
     pub fn open(pid: i32) -> Result<Self, InjectError> {
         Self::open_at(pid, locate_instruction(pid)?)
     }
@@ -59,6 +63,10 @@ impl InjectionSession {
 
     /// Attaches to the process with ptrace and stops it without modifying it. `release` runs after
     /// the interrupt, to unblock a process that is waiting in a way that keeps it from stopping.
+    ///
+    /// # Errors
+    /// Fails if attaching or `release` fails, or the process exits or doesn't stop within
+    /// `timeout`. The process may then stay attached until the calling thread exits.
     pub fn stop(
         &mut self,
         timeout: Duration,
@@ -78,6 +86,10 @@ impl InjectionSession {
 
     /// Injects syscalls into a process that this thread already traces and that is at a
     /// syscall-exit stop. The process stays attached and stopped.
+    ///
+    /// # Errors
+    /// Fails if `open`, `prepare` or `work` fails, or the tracee's state can't be restored. The
+    /// state is restored even if `work` fails.
     pub fn at_syscall_exit<T>(
         pid: i32,
         work: impl FnOnce(&mut Self) -> Result<T, InjectError>,
@@ -98,6 +110,10 @@ impl InjectionSession {
 
     /// Prepares the stopped tracee for injection: saves its state, suspends its seccomp filters and
     /// blocks signals.
+    ///
+    /// # Errors
+    /// Returns `InjectError::Not64Bit` for 32-bit code, `NoInstruction` if the `syscall`
+    /// instruction was overwritten, and `Trace` or `Exited` if a ptrace request fails.
     pub fn prepare(&mut self) -> Result<(), InjectError> {
         let saved = SavedThreadState::read(self.pid, &self.memory)?;
         if saved.registers.cs != USER_CS_64 {
@@ -168,11 +184,19 @@ impl InjectionSession {
     }
 
     /// Duplicates one of the tracee's descriptors into this process (pidfd_getfd(2)).
+    ///
+    /// # Errors
+    /// Returns `InjectError::Trace` if `number` isn't open in the tracee or this process is out of
+    /// descriptors, and `Exited` if the tracee is gone.
     pub fn duplicate_fd(&self, number: i32) -> Result<OwnedFd, InjectError> {
         self.context("duplicate a descriptor", duplicate_fd(&self.process, number))
     }
 
     /// Moves a descriptor that an injected syscall has returned from the tracee into this process.
+    ///
+    /// # Errors
+    /// Fails if the descriptor can't be duplicated or closed. It is closed in the tracee even if
+    /// duplicating it fails.
     pub fn take_fd(&mut self, returned: u64) -> Result<OwnedFd, InjectError> {
         let number = i32::try_from(returned).unwrap_or(-1);
         let duplicate = self.duplicate_fd(number);
@@ -180,28 +204,46 @@ impl InjectionSession {
     }
 
     /// Closes one of the tracee's descriptors.
+    ///
+    /// # Errors
+    /// Returns `InjectError::Syscall` if close(2) fails, as for a descriptor that isn't open, and
+    /// other variants if the tracee cannot be controlled.
     pub fn close(&mut self, number: i32) -> Result<(), InjectError> {
         self.syscall(libc::SYS_close, [number.cast_unsigned().into(), 0, 0, 0, 0, 0]).map(drop)
     }
 
-    /// Reads the tracee's memory regardless of page protection. Fails if the range is not mapped.
+    /// Reads the tracee's memory regardless of page protection.
+    ///
+    /// # Errors
+    /// Returns `InjectError::Trace` if the range is not mapped.
     pub fn read(&self, address: u64, into: &mut [u8]) -> Result<(), InjectError> {
         self.context("read memory", self.memory.read_exact_at(into, address))
     }
 
-    /// Writes to the tracee's memory regardless of page protection. Fails if the range is not
-    /// mapped.
+    /// Writes to the tracee's memory regardless of page protection.
+    ///
+    /// # Errors
+    /// Returns `InjectError::Trace` if the range is not mapped, or is shared and read-only. A part
+    /// of `bytes` may already be written.
     pub fn write(&self, address: u64, bytes: &[u8]) -> Result<(), InjectError> {
         self.context("write memory", self.memory.write_all_at(bytes, address))
     }
 
     /// Restores the tracee's saved state and detaches from it.
+    ///
+    /// # Errors
+    /// Returns `InjectError::Exited` if the tracee is gone, and `Trace` if a ptrace request fails.
+    /// The tracee may then stay attached, with its state only partly restored.
     pub fn finish(mut self) -> Result<(), InjectError> {
         self.restore_and_detach()
     }
 
     /// Injects syscalls into a process that this thread has seized and interrupted. The process
     /// stays attached and stopped.
+    ///
+    /// # Errors
+    /// Fails if `open`, `prepare` or `work` fails, or the tracee's state can't be restored. The
+    /// state is restored even if `work` fails.
     pub fn while_stopped<E: From<InjectError>>(
         pid: i32,
         work: impl FnOnce(&mut Self) -> Result<(), E>,
@@ -336,6 +378,11 @@ impl InjectionSession {
         Tracee { pid: self.pid, process: &self.process }
     }
 
+    /// Adds the tracee's PID and `operation`, a verb phrase, to the error of an access to the
+    /// tracee.
+    ///
+    /// # Errors
+    /// Turns `ESRCH` into `InjectError::Exited`, and any other error into `InjectError::Trace`.
     pub fn context<T>(
         &self,
         operation: &'static str,

@@ -23,6 +23,10 @@ pub enum AioRequests {
 
 impl KernelThread {
     /// Inspects all AIO contexts of the thread's process.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, a struct can't be read, or the process has too many AIO
+    /// contexts.
     pub fn aio_requests(self) -> io::Result<AioRequests> {
         let mut found = AioRequests::None;
         for context in self.aio_contexts()? {
@@ -39,6 +43,10 @@ impl KernelThread {
     }
 
     /// Returns whether the thread's process has an AIO context.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, a struct can't be read, or the process has too many AIO
+    /// contexts.
     pub fn uses_aio(self) -> io::Result<bool> {
         Ok(!self.aio_contexts()?.is_empty())
     }

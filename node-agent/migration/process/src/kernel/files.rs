@@ -16,12 +16,20 @@ const LISTENING: u8 = 10;
 
 impl KernelThread {
     /// Counts the unread datagrams of a socket. Peeking can't: it shows an empty one only once.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or a struct can't be read. `fd` isn't checked: unless it
+    /// is an open socket, the result is an error or meaningless.
     pub fn unread_datagrams(self, fd: i32) -> io::Result<u32> {
         let queue = self.socket(fd)?.member("sock", "sk_receive_queue")?;
         queue.member("sk_buff_head", "qlen")?.read_u32()
     }
 
     /// Returns whether one of the first unread datagrams of a socket is empty.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or a struct can't be read. `fd` isn't checked: unless it
+    /// is an open socket, the result is an error or meaningless.
     pub fn has_empty_datagram(self, fd: i32) -> io::Result<bool> {
         let socket = self.socket(fd)?;
         let state = socket.member("sock", "__sk_common")?.member("sock_common", "skc_state")?;
@@ -46,6 +54,10 @@ impl KernelThread {
     }
 
     /// Returns whether a socket has ever been given a key for TCP-MD5 or TCP-AO.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, or a struct can't be read. `fd` isn't checked: unless it
+    /// is an open socket, the result is an error or meaningless.
     pub fn has_tcp_keys(self, fd: i32) -> io::Result<bool> {
         let socket = self.socket(fd)?;
         let kind = u16::from_ne_bytes(socket.member("sock", "sk_type")?.read()?);
@@ -68,6 +80,10 @@ impl KernelThread {
 
     /// Returns whether linkat(2) can name a file that has no name: the file was created with
     /// `O_TMPFILE` and without `O_EXCL`, and has never been linked.
+    ///
+    /// # Errors
+    /// Fails if the file's inode can't be read, or the kernel's `I_LINKABLE` flag can't be found.
+    /// Finding it needs two temporary files in `/dev/shm`.
     pub fn is_linkable(self, fd: i32) -> io::Result<bool> {
         static FLAG: OnceLock<u32> = OnceLock::new();
         Ok(self.inode_state(fd)? & cached(&FLAG, linkable_flag)? != 0)

@@ -20,7 +20,10 @@ const STRUCTS: &str = "\
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address(pub(super) u64);
 
-/// Reads kernel memory. A bad address causes an error.
+/// Reads kernel memory.
+///
+/// # Errors
+/// Fails if the BPF programs can't be loaded, or a part of the range isn't mapped.
 pub fn read_kernel(address: u64, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; length];
     programs()?.read(address, &mut bytes)?;

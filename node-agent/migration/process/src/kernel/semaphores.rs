@@ -27,6 +27,9 @@ pub struct SemaphoreAdjustment {
 
 impl KernelThread {
     /// Returns `None` if the thread has never needed an undo list.
+    ///
+    /// # Errors
+    /// Fails if the kernel is built without System V IPC, or the `task_struct` can't be read.
     pub fn undo_list(self) -> io::Result<Option<UndoList>> {
         let list = self.task.member("task_struct", "sysvsem")?.follow("sysv_sem", "undo_list")?;
         Ok((!list.is_null()).then_some(UndoList(list)))
@@ -35,6 +38,10 @@ impl KernelThread {
 
 impl UndoList {
     /// Lists the adjustments. `sizes` has the number of semaphores in each set, by its ID.
+    ///
+    /// # Errors
+    /// Fails if the kernel lacks a member, an entry can't be read, or the list covers more than
+    /// 2^20 semaphores.
     pub fn adjustments(self, sizes: &BTreeMap<u32, u16>) -> io::Result<Vec<SemaphoreAdjustment>> {
         let head = self.0.member("sem_undo_list", "list_proc")?;
         let to_entry = offset("sem_undo", "list_proc")?.wrapping_neg();

@@ -9,12 +9,12 @@ use super::memory::{cached, read_kernel};
 
 /// The structs that can be read. The whole BTF would take megabytes of memory.
 const STRUCTS: &str = "\
-    bpf_prog cred dentry epitem eventfd_ctx eventpoll fdtable file file_lock_context files_struct fs_struct \
-    fsnotify_group fsnotify_mark_connector group_info hrtimer_clock_base inet_sock inode \
+    bpf_prog cred dentry epitem eventfd_ctx eventpoll fdtable file file_lock_context files_struct \
+    fs_struct fsnotify_group fsnotify_mark_connector group_info hrtimer_clock_base inet_sock inode \
     inotify_inode_mark ip_options_rcu ipc_namespace ipv6_pinfo k_itimer kioctx kioctx_table \
     mm_struct nsproxy pid seccomp_filter sighand_struct signal_struct sigqueue sk_buff sock \
-    sock_fprog_kern sock_reuseport socket super_block task_exec_state task_struct tcp_sock timerfd_ctx \
-    unix_address unix_sock uts_namespace";
+    sock_fprog_kern sock_reuseport socket super_block task_exec_state task_struct tcp_sock \
+    timerfd_ctx unix_address unix_sock uts_namespace";
 
 /// A copy of one of the kernel's structs. Members are named as in C, such as `pending.signal`. One
 /// that this kernel lacks causes [`ErrorKind::Unsupported`].
@@ -25,12 +25,21 @@ pub struct KernelStruct {
 }
 
 impl KernelStruct {
+    /// Copies the `struct name` at a kernel address.
+    ///
+    /// # Errors
+    /// Fails with `Unsupported` if `name` isn't in `STRUCTS` or in the kernel's BTF. Also fails if
+    /// the memory can't be read.
     pub fn read(name: &str, address: u64) -> io::Result<Self> {
         let layout = layout(name)?;
         Ok(Self { layout, address, bytes: read_kernel(address, layout.bytes)? })
     }
 
     /// Reads the struct whose member `path` is at `address`, like the kernel's `container_of`.
+    ///
+    /// # Errors
+    /// Fails with `Unsupported` if the struct or the member is unknown. Also fails if the memory
+    /// can't be read.
     pub fn read_around(name: &str, path: &str, address: u64) -> io::Result<Self> {
         let offset = member(layout(name)?, path)?.offset_bits as u64 / 8;
         Self::read(name, address.wrapping_sub(offset))
@@ -45,16 +54,28 @@ impl KernelStruct {
         self.layout.members.contains_key(path)
     }
 
+    /// Returns the kernel address of a member in the original struct.
+    ///
+    /// # Errors
+    /// Fails with `Unsupported` if this kernel lacks the member.
     pub fn address_of(&self, path: &str) -> io::Result<u64> {
         Ok(self.address + member(self.layout, path)?.offset_bits as u64 / 8)
     }
 
+    /// Returns the raw bytes of a member of any size, such as an array.
+    ///
+    /// # Errors
+    /// Fails with `Unsupported` if this kernel lacks the member.
     pub fn bytes(&self, path: &str) -> io::Result<&[u8]> {
         let Member { offset_bits, bits } = member(self.layout, path)?;
         Ok(&self.bytes[offset_bits / 8..(offset_bits + bits).div_ceil(8)])
     }
 
     /// Returns an unsigned integer, a bit field or a pointer.
+    ///
+    /// # Errors
+    /// Fails with `Unsupported` if the member is missing, empty or wider than 64 bits. Also fails
+    /// if its value doesn't fit in `T`.
     pub fn get<T: TryFrom<u64>>(&self, path: &str) -> io::Result<T> {
         let Member { offset_bits, bits } = member(self.layout, path)?;
         if !(1..=64).contains(&bits) {
@@ -69,17 +90,28 @@ impl KernelStruct {
     }
 
     /// Returns whether a member isn't zero.
+    ///
+    /// # Errors
+    /// Fails with `Unsupported` if the member is missing, empty or wider than 64 bits.
     pub fn is_set(&self, path: &str) -> io::Result<bool> {
         Ok(self.get::<u64>(path)? != 0)
     }
 
     /// Reads the struct that a member points to.
+    ///
+    /// # Errors
+    /// Fails with `Unsupported` if the member or the struct is unknown. Also fails if the pointer
+    /// is null or its target can't be read.
     pub fn follow(&self, path: &str, name: &str) -> io::Result<Self> {
         Self::read(name, self.get(path)?)
     }
 
     /// Reads the entries of a `list_head` or an `hlist_head`: structs `name` that are linked by
     /// `link`.
+    ///
+    /// # Errors
+    /// Fails with `Unsupported` if a member or the struct is unknown. Also fails if an entry can't
+    /// be read, or the list has more than 32,768 entries.
     pub fn list(&self, head: &str, name: &str, link: &str) -> io::Result<Vec<Self>> {
         /// Ends the walk of a list that changes meanwhile.
         const ENTRIES_MAX: usize = 1 << 15;

@@ -10,6 +10,10 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 /// Forks a child that runs `work` and exits. The child blocks all signals and closes every
 /// descriptor except `keep` and stdio. `work` may make system calls but must not allocate, because
 /// locks held by the caller's other threads are never released in the child.
+///
+/// # Errors
+/// Fails with `EAGAIN` at a limit on processes, or with `ENOMEM` (fork(2)). A panic in `work` shows
+/// only as the child's exit status 1.
 pub fn fork_with<const N: usize>(keep: [RawFd; N], work: impl FnOnce()) -> io::Result<libc::pid_t> {
     // Block signals: the parent's handlers might write to descriptors that the child has closed.
     let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;

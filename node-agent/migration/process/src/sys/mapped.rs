@@ -32,6 +32,11 @@ pub struct MappedFile {
 }
 
 impl MappedFile {
+    /// Maps the first `pages` pages of `file`. The first call installs the `SIGBUS` handler.
+    ///
+    /// # Errors
+    /// Fails if the handler can't be installed or mmap(2) fails, as when `pages` is zero or the
+    /// file isn't open for reading.
     pub fn new(file: BorrowedFd<'_>, pages: usize) -> io::Result<Self> {
         let action = SigAction::new(
             SigHandler::SigAction(on_bus_error),
@@ -105,6 +110,10 @@ impl Drop for MappedFile {
 }
 
 /// Writes to a file of huge pages, which has no write(2). The pages should be allocated.
+///
+/// # Errors
+/// Fails if the file can't be mapped for writing. A page that can't be allocated causes `EFAULT`,
+/// or `OutOfMemory` after a partial write.
 pub fn write_huge_pages(
     file: BorrowedFd<'_>,
     page_bytes: u64,

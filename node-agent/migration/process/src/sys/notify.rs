@@ -42,6 +42,10 @@ pub fn enable_sync_wake_up(listener: BorrowedFd<'_>) {
 }
 
 /// Receives the next intercepted system call.
+///
+/// # Errors
+/// Fails with `ENOENT` if the calling thread was killed or its system call was interrupted
+/// meanwhile, and with `EINTR` if a signal interrupts the wait.
 pub fn receive(listener: BorrowedFd<'_>) -> io::Result<InterceptedSyscall> {
     // SAFETY: the struct contains only integers, so all zeros is valid. The kernel requires it to
     // be zeroed.
@@ -60,6 +64,10 @@ pub fn is_waiting(listener: BorrowedFd<'_>, call: &InterceptedSyscall) -> bool {
 }
 
 /// Sends the response to an intercepted system call.
+///
+/// # Errors
+/// Fails with `ENOENT` if the system call is no longer waiting, and with `EINPROGRESS` if it
+/// already has a response.
 pub fn reply(
     listener: BorrowedFd<'_>,
     call: &InterceptedSyscall,
@@ -82,6 +90,10 @@ pub fn reply(
 
 /// Installs a duplicate of `fd` in the intercepted process and completes the system call with the
 /// new descriptor number.
+///
+/// # Errors
+/// Fails with `ENOENT` or `ESRCH` if the system call is no longer waiting. If the process is out of
+/// descriptors, the error is `EMFILE` and the system call still needs a response.
 pub fn reply_with_fd(
     listener: BorrowedFd<'_>,
     call: &InterceptedSyscall,

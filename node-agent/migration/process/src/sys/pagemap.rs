@@ -43,6 +43,10 @@ pub const PRESENT_OR_SWAPPED_ENTRY: u64 = 1 << 63 | 1 << 62;
 
 /// Calls `each` with the address and the raw pagemap entry of each page of `span`, in ascending
 /// order.
+///
+/// # Errors
+/// Fails with `UnexpectedEof` if the process has exited, or `span` reaches beyond its address
+/// space.
 pub fn for_each_entry(
     pagemap: &File,
     span: Span,
@@ -142,6 +146,10 @@ impl PagemapScan {
 
     /// Scans all of `span`, using `regions` as a buffer, and calls `each` for every page region
     /// found.
+    ///
+    /// # Errors
+    /// Fails if `run` fails or the scan makes no progress. Earlier regions have then been passed to
+    /// `each`.
     pub fn for_each(
         self,
         pagemap: &File,
@@ -164,6 +172,10 @@ impl PagemapScan {
     /// Runs the `PAGEMAP_SCAN` ioctl on the address range `span`. Returns the number of page
     /// regions that were found, and the address at which the scan stopped. It stops early when
     /// `regions` is full.
+    ///
+    /// # Errors
+    /// Fails with `ENOTTY` before Linux 6.7, with `EINVAL` for an unknown category or flag, and
+    /// with `EPERM` as described at `flag::ALL_REGISTERED`.
     pub fn run(
         mut self,
         pagemap: BorrowedFd<'_>,
@@ -187,6 +199,9 @@ impl PagemapScan {
 
 /// Calls `probe` with the address of a page in this process that was read but never written, and so
 /// maps the zero page.
+///
+/// # Errors
+/// Fails without calling `probe` if the page can't be mapped (`ENOMEM`).
 pub fn with_zero_page<T>(probe: impl FnOnce(u64) -> T) -> io::Result<T> {
     let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     // SAFETY: without MAP_FIXED, the kernel picks an unused address.

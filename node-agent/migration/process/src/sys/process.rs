@@ -7,6 +7,10 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Compares the address spaces of two processes. Returns `Equal` if they share one; otherwise the
 /// order is arbitrary but stable.
+///
+/// # Errors
+/// Fails with `ESRCH` if one of the processes doesn't exist, and with `EPERM` without ptrace access
+/// to both.
 pub fn compare_memory(one: i32, other: i32) -> io::Result<Ordering> {
     const KCMP_VM: libc::c_int = 1;
     compare([one, other], KCMP_VM, [0, 0])
@@ -20,6 +24,9 @@ pub fn has_open(pid: i32, fd: i32, own: BorrowedFd<'_>) -> bool {
 }
 
 /// Returns the address and size of a thread's list of robust futexes (get_robust_list(2)).
+///
+/// # Errors
+/// Fails with `ESRCH` if the thread doesn't exist, and with `EPERM` without ptrace access to it.
 pub fn robust_list(tid: i32) -> io::Result<[u64; 2]> {
     let [mut head, mut bytes] = [0_u64; 2];
     // SAFETY: the kernel writes one word to each, and both outlive the call.
@@ -40,6 +47,11 @@ pub struct IoSignals {
     pub users: [u32; 2],
 }
 
+/// Reads which signal an open file raises when I/O becomes possible, and who gets it.
+///
+/// # Errors
+/// Fails with `EBADF` for an `O_PATH` descriptor, and with `EINVAL` if the file has an owner and
+/// the kernel lacks `CONFIG_CHECKPOINT_RESTORE`.
 pub fn io_signals(file: BorrowedFd<'_>) -> io::Result<IoSignals> {
     const F_GETSIG: i32 = 11;
     const F_GETOWN_EX: i32 = 16;
@@ -73,6 +85,10 @@ fn compare([one, other]: [i32; 2], kind: i32, indices: [i32; 2]) -> io::Result<O
 }
 
 /// Runs a shmctl(2) command that takes no argument on a System V shared memory segment.
+///
+/// # Errors
+/// Fails with `EINVAL` or `EIDRM` if the segment doesn't exist, and with `EPERM` if the caller may
+/// not change it.
 pub fn control_segment(id: i32, command: i32) -> io::Result<()> {
     // SAFETY: with a null buffer, the call accesses no memory in this process.
     nix::errno::Errno::result(unsafe { libc::shmctl(id, command, std::ptr::null_mut()) })?;

@@ -45,12 +45,20 @@ pub enum TraceEvent {
 pub const ANY_TRACEE: i32 = -1;
 
 /// Attaches to a thread without stopping it.
+///
+/// # Errors
+/// Fails with `ESRCH` if the thread doesn't exist, and with `EPERM` if it is a zombie, is already
+/// traced, or may not be traced by the caller.
 pub fn seize(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_SEIZE, tid, 0, libc::PTRACE_O_TRACESYSGOOD as usize)
 }
 
 /// Attaches to a thread without stopping it. The kernel kills the tracee if the tracer exits
 /// without detaching.
+///
+/// # Errors
+/// Fails with `ESRCH` if the thread doesn't exist, and with `EPERM` if it is a zombie, is already
+/// traced, or may not be traced by the caller.
 pub fn seize_with_exit_kill(tid: i32) -> io::Result<()> {
     request(
         libc::PTRACE_SEIZE,
@@ -67,6 +75,9 @@ pub(crate) fn suspend_filters(tid: i32) -> io::Result<()> {
 }
 
 /// Automatically traces all processes that the tracee forks from now on, and their descendants.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread.
 pub fn follow_forks(tid: i32) -> io::Result<()> {
     let options = libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_TRACEFORK;
     request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize)
@@ -74,6 +85,10 @@ pub fn follow_forks(tid: i32) -> io::Result<()> {
 
 /// Takes over a tracee that must never run on its own: suspends its seccomp filters, traces its new
 /// threads and children, and kills them all if the tracer exits.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread. Fails with `EPERM` if
+/// the caller lacks `CAP_SYS_ADMIN` or is under seccomp itself.
 pub fn take_control(tid: i32) -> io::Result<()> {
     let options = libc::PTRACE_O_SUSPEND_SECCOMP
         | libc::PTRACE_O_TRACEFORK
@@ -83,23 +98,39 @@ pub fn take_control(tid: i32) -> io::Result<()> {
 }
 
 /// Reads the registers of a `kind` such as `NT_PRSTATUS`, and returns their size.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread. Fails with `EINVAL`
+/// or `ENODEV` if the kernel or the CPU lacks this `kind`.
 pub fn register_set(tid: i32, kind: usize, into: &mut [u8]) -> io::Result<usize> {
     let mut iovec = [into.as_mut_ptr().expose_provenance(), into.len()];
     request(libc::PTRACE_GETREGSET, tid, kind, address_of(&mut iovec))?;
     Ok(iovec[1])
 }
 
+/// Writes the registers of a `kind`, in the format that `register_set` reads.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread. Also fails if the
+/// kernel or the CPU lacks this `kind`, or rejects the size or contents of `bytes`.
 pub fn set_register_set(tid: i32, kind: usize, bytes: &[u8]) -> io::Result<()> {
     let mut iovec = [bytes.as_ptr().expose_provenance(), bytes.len()];
     request(libc::PTRACE_SETREGSET, tid, kind, address_of(&mut iovec))
 }
 
 /// Asks the tracee to stop at the next opportunity.
+///
+/// # Errors
+/// Fails with `ESRCH` if the thread has exited, or the calling thread isn't its tracer.
 pub fn interrupt(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_INTERRUPT, tid, 0, 0)
 }
 
 /// Resumes the tracee and delivers `signal` to it, unless `signal` is 0.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread. Also fails if
+/// `signal` is invalid.
 pub fn resume(tid: i32, how: ResumeMode, signal: i32) -> io::Result<()> {
     let what = match how {
         ResumeMode::Continue => libc::PTRACE_CONT,
@@ -109,11 +140,17 @@ pub fn resume(tid: i32, how: ResumeMode, signal: i32) -> io::Result<()> {
 }
 
 /// Detaches from the thread and resumes it.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread.
 pub fn detach(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_DETACH, tid, 0, 0)
 }
 
 /// Reads the tracee's registers.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread.
 pub fn registers(tid: i32) -> io::Result<Registers> {
     // SAFETY: the struct contains only integers, so all zeros is valid.
     let mut registers: Registers = unsafe { std::mem::zeroed() };
@@ -133,12 +170,19 @@ pub(crate) fn is_in_native_call(tid: i32) -> io::Result<bool> {
 }
 
 /// Sets the tracee's registers.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread. Fails with `EIO` for
+/// an invalid segment selector or base.
 pub fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
     request(libc::PTRACE_SETREGS, tid, 0, ptr::from_ref(registers).expose_provenance())
 }
 
 /// Returns the tracee's signal mask. If the tracee is blocked in a system call with a temporary
 /// mask, returns the mask that will be restored afterwards.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread.
 pub fn signal_mask(tid: i32) -> io::Result<SignalMask> {
     let mut mask: SignalMask = 0;
     request(libc::PTRACE_GETSIGMASK, tid, size_of::<SignalMask>(), address_of(&mut mask))?;
@@ -146,6 +190,9 @@ pub fn signal_mask(tid: i32) -> io::Result<SignalMask> {
 }
 
 /// Sets the tracee's signal mask.
+///
+/// # Errors
+/// Fails with `ESRCH` unless `tid` is a stopped tracee of the calling thread.
 pub fn set_signal_mask(tid: i32, mask: SignalMask) -> io::Result<()> {
     request(
         libc::PTRACE_SETSIGMASK,
@@ -166,6 +213,9 @@ pub(crate) fn rseq(tid: i32) -> io::Result<Option<u64>> {
 
 /// Returns the stop reason if the tracee has stopped, without blocking. Never reaps a process, not
 /// even our own child.
+///
+/// # Errors
+/// Fails with `ECHILD` if `tid` has exited, or is neither a tracee nor a child of this process.
 pub fn poll_stop(tid: i32) -> io::Result<Option<StopReason>> {
     let found = wait(tid, libc::WSTOPPED | libc::WNOHANG)?;
     // SAFETY: `found` was filled in by waitid or is still zero, so the union holds the fields of a
@@ -174,14 +224,21 @@ pub fn poll_stop(tid: i32) -> io::Result<Option<StopReason>> {
     Ok((pid != 0).then(|| decode_status(status)))
 }
 
-/// Waits for the tracee to stop. Fails if the tracee exits instead, and leaves it unreaped.
+/// Waits for the tracee to stop.
+///
+/// # Errors
+/// Fails if the tracee exits instead, and leaves it unreaped. Fails with `EINTR` if a signal
+/// handler interrupts the wait.
 pub fn await_stop(tid: i32) -> io::Result<StopReason> {
     wait(tid, libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT)?;
     poll_stop(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
 }
 
 /// Waits for any tracee of this thread to stop. Tracees that exit are released to their parents.
-/// Fails if no tracee is left.
+///
+/// # Errors
+/// Fails with `ECHILD` if no tracee is left, and with `EINTR` if a signal handler interrupts the
+/// wait.
 pub fn await_any() -> io::Result<(i32, StopReason)> {
     loop {
         if let Some((tid, TraceEvent::Stopped(reason))) = next_event(ANY_TRACEE, 0)? {
@@ -191,6 +248,10 @@ pub fn await_any() -> io::Result<(i32, StopReason)> {
 }
 
 /// Waits for a tracee to stop or exit. Returns `None` only if `flags` is `WNOHANG`.
+///
+/// # Errors
+/// Fails with `ECHILD` if this thread has no such tracee or child, and with `EINTR` if a signal
+/// handler interrupts the wait.
 pub fn next_event(tid: i32, flags: i32) -> io::Result<Option<(i32, TraceEvent)>> {
     let mut status = 0;
     // SAFETY: `status` outlives the call and is what waitpid(2) writes to.

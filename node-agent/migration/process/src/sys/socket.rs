@@ -4,6 +4,10 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 /// Reads a socket option into `value`. For some options, the kernel also reads input from `value`.
+///
+/// # Errors
+/// Fails with `ENOPROTOOPT` or `EOPNOTSUPP` if the socket has no such option. Other errors depend
+/// on the option (getsockopt(2)).
 pub fn get(
     socket: BorrowedFd<'_>,
     (level, option): (i32, i32),
@@ -27,6 +31,10 @@ pub fn get(
 }
 
 /// Sets a socket option.
+///
+/// # Errors
+/// Fails with `ENOPROTOOPT` or `EOPNOTSUPP` if the socket has no such option, and usually with
+/// `EINVAL` for a bad value (setsockopt(2)).
 pub fn set(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &[u8]) -> io::Result<()> {
     let length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
     // SAFETY: `value` outlives the call, and `length` is its size.
@@ -37,6 +45,10 @@ pub fn set(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &[u8]) ->
 }
 
 /// Opens the file that a **Unix** socket is bound to, with `O_PATH`.
+///
+/// # Errors
+/// Fails with `InvalidInput` for a socket of another family, with `ENOENT` if the socket isn't
+/// bound to a file, and with `EPERM` without `CAP_NET_ADMIN`.
 pub fn file(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     const SIOCUNIXFILE: libc::c_ulong = 0x89e0;
 

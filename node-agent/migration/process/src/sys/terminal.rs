@@ -5,6 +5,9 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Returns the device number of a terminal's slave side, even if the descriptor refers to the
 /// master or to `/dev/tty`.
+///
+/// # Errors
+/// Fails with `ENOTTY` if the descriptor isn't a terminal, and with `EIO` after a hangup.
 pub fn slave_device(terminal: BorrowedFd<'_>) -> io::Result<u64> {
     let mut device: libc::c_uint = 0;
     // SAFETY: `device` outlives the call, and the kernel writes one unsigned int.

@@ -10,6 +10,9 @@ pub(crate) type Timespec = [i64; 2];
 pub const NEVER: Timespec = [0, 0];
 
 /// Returns a timerfd's interval and the time until its next expiration.
+///
+/// # Errors
+/// Fails with `EINVAL` if the descriptor isn't a timerfd.
 pub fn get(timer: BorrowedFd<'_>) -> io::Result<[Timespec; 2]> {
     let mut times = [NEVER; 2];
     // SAFETY: `times` has the layout of `struct itimerspec` and outlives the call.
@@ -17,6 +20,12 @@ pub fn get(timer: BorrowedFd<'_>) -> io::Result<[Timespec; 2]> {
     Ok(times)
 }
 
+/// Sets a timerfd's interval and next expiration, in that order, and resets its expiration count.
+/// An expiration of `NEVER` disarms the timer.
+///
+/// # Errors
+/// Fails with `EINVAL` if the descriptor isn't a timerfd, or `flags` or a time is invalid
+/// (timerfd_settime(2)).
 pub fn set(timer: BorrowedFd<'_>, flags: i32, times: [Timespec; 2]) -> io::Result<()> {
     // SAFETY: `times` has the layout of `struct itimerspec` and outlives the call.
     Errno::result(unsafe {
@@ -26,6 +35,10 @@ pub fn set(timer: BorrowedFd<'_>, flags: i32, times: [Timespec; 2]) -> io::Resul
 }
 
 /// Sets the expiration count that the next read of the timerfd returns.
+///
+/// # Errors
+/// Fails with `EINVAL` if `ticks` is zero, and with `ENOTTY` on a kernel without
+/// `CONFIG_CHECKPOINT_RESTORE`.
 pub fn set_ticks(timer: BorrowedFd<'_>, ticks: u64) -> io::Result<()> {
     const TFD_IOC_SET_TICKS: libc::c_ulong = 0x4008_5400;
     // SAFETY: the kernel reads eight bytes, which outlive the call.

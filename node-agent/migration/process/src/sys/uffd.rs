@@ -70,6 +70,10 @@ impl AsFd for Uffd {
 impl Uffd {
     /// Takes ownership of a descriptor created with [`NEW`] and enables fork, remap, remove and
     /// unmap events. The descriptor must be nonblocking.
+    ///
+    /// # Errors
+    /// Fails with `EPERM` without `CAP_SYS_PTRACE`, which fork events need, and with `EINVAL` if
+    /// the userfaultfd is already initialized. The descriptor is then closed.
     pub fn new(fd: OwnedFd) -> io::Result<Self> {
         let uffd = Self(fd);
         request(&uffd, HANDSHAKE, &mut [API, EVENTS, 0])?;
@@ -77,11 +81,20 @@ impl Uffd {
     }
 
     /// Registers `span` for missing-page faults.
+    ///
+    /// # Errors
+    /// Fails with `EINVAL` if `span` is unaligned, unmapped or has an unsupported kind of mapping,
+    /// and with `EBUSY` if another userfaultfd has registered a part of it.
     pub fn register(&self, span: Span) -> io::Result<()> {
         Ok(request(self, REGISTER, &mut [span.start, span.bytes(), MISSING, 0])?)
     }
 
     /// Fills missing pages starting at `address` and wakes the threads waiting for them.
+    ///
+    /// # Errors
+    /// The cause is `EEXIST` if the first page is present, `ENOENT` if the range is no longer
+    /// registered, `ESRCH` after an exit, and `EAGAIN` after a partial copy or while mappings
+    /// change.
     pub fn copy(&self, address: u64, pages: &[u8]) -> Result<(), FillError> {
         let source = pages.as_ptr().expose_provenance() as u64;
         let mut argument = [address, source, pages.len() as u64, 0, 0];
@@ -90,6 +103,10 @@ impl Uffd {
     }
 
     /// Fills a missing page with zeros, and wakes the threads that wait for it.
+    ///
+    /// # Errors
+    /// The cause is `EEXIST` if the page is present, `ENOENT` if it is no longer registered,
+    /// `ESRCH` after an exit, and `EAGAIN` while mappings change.
     pub fn zero(&self, address: u64) -> Result<(), FillError> {
         let mut argument = [address, PAGE_BYTES, 0, 0];
         let done = request(self, ZERO, &mut argument);
@@ -97,6 +114,9 @@ impl Uffd {
     }
 
     /// Wakes the threads waiting for a page in `span`, so that they retry the access.
+    ///
+    /// # Errors
+    /// Fails with `EINVAL` if `span` is empty, unaligned or outside the address space.
     pub fn wake(&self, span: Span) -> io::Result<()> {
         Ok(request(self, WAKE, &mut [span.start, span.bytes()])?)
     }
@@ -108,8 +128,11 @@ impl Uffd {
         request(self, WRITE_PROTECT, &mut [ANYWHERE, PAGE_BYTES, 0]) == Err(rustix::io::Errno::SRCH)
     }
 
-    /// Reads the pending userfaultfd events. Fails if no descriptor can be allocated for a forked
-    /// child's userfaultfd; that event can then be read again later.
+    /// Reads the pending userfaultfd events.
+    ///
+    /// # Errors
+    /// Fails if no descriptor can be allocated for a forked child's userfaultfd; that event can
+    /// then be read again later. Also fails on an unknown kind of event.
     pub fn read(&self) -> io::Result<Vec<UffdEvent>> {
         let mut buffer = [0_u8; EVENTS_PER_READ * MESSAGE_BYTES];
         match rustix::io::read(&self.0, &mut buffer) {

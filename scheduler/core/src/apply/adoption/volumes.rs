@@ -310,7 +310,10 @@ impl<'a> Adoption<'a> {
             )
             | None => volume.replica.as_ref().map(|one| (&one.node, &one.dir))?,
         };
-        let is_kept = matches!(action(node, dir), Some(VolumeAction::Keep { from, .. }) if *from == volume.node);
+        let is_kept = matches!(
+            action(node, dir),
+            Some(VolumeAction::Keep { from, .. }) if *from == volume.node
+        );
 
         let is_usable = !volume.id.is_detached()
             && volume.dir != volume.dir.for_missing()
