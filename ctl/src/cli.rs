@@ -17,10 +17,10 @@ use words::Invocation;
 use crate::cmd::context;
 use crate::cmd::{
     apply, attach, audit, auth, checkpoint, cluster, completion, convert, cordon, cp, debug,
-    delete, describe, doctor, drain, edit, exec, explain, get, image, ingress, join, join_token,
-    kill, label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy,
-    rebalance, registry, restart, rollout, run, scale, scheduler, secret, set, taint, task, token,
-    top, ui, user, version, volume, wait, why,
+    delete, describe, diff, doctor, drain, edit, exec, explain, get, image, ingress, join,
+    join_token, kill, label, leave, local, logs, migrate, namespace, node, pause, port_forward,
+    proxy, rebalance, registry, restart, rollout, run, scale, scheduler, secret, set, taint, task,
+    token, top, ui, user, version, volume, wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -110,7 +110,7 @@ pub(crate) enum Command {
     /// Create or update workloads from manifests or Compose files
     Apply(apply::Args),
     /// Show what applying manifests would change
-    Diff(apply::DiffArgs),
+    Diff(diff::Args),
     /// Convert Compose files to manifests
     Convert(convert::Args),
     /// Print a reference manifest with every field, its default and its valid range
@@ -261,7 +261,7 @@ async fn dispatch(
     let namespace = connection.namespace();
     match command {
         Command::Apply(args) => apply::run(&args, connection, out).await,
-        Command::Diff(args) => apply::diff(&args, connection, out).await,
+        Command::Diff(args) => diff::run(&args, connection, out).await,
         Command::Convert(args) => convert::run(&args, connection, out),
         Command::Explain(_) => explain::run(out),
         Command::Get(args) => get::run(&args, &client()?, namespace, out).await,

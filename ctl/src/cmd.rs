@@ -15,6 +15,7 @@ pub(crate) mod cp;
 pub(crate) mod debug;
 pub(crate) mod delete;
 pub(crate) mod describe;
+pub(crate) mod diff;
 pub(crate) mod doctor;
 pub(crate) mod drain;
 pub(crate) mod edit;

@@ -1,10 +1,11 @@
 //! `clusterctl`: the command line of a Dray cluster.
 //!
 //! `cli` has the command line, and `cmd` one module per command. Commands don't import each other:
-//! what they share, such as `listing`, `drain`, `wait` and `stream`, is beside `cmd`. Below that,
+//! what they share, such as `apply`, `drain`, `wait` and `stream`, is beside `cmd`. Below that,
 //! `object` has the kinds of objects and the grammar of their names, `manifest` reads files,
 //! `connection` finds the schedulers, `machine` sets up machines, and only `output` prints.
 
+mod apply;
 mod cli;
 mod cluster_status;
 mod cmd;

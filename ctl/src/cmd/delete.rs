@@ -7,7 +7,7 @@ use dray_model::namespace::qualify;
 use dray_model::selector::Selector;
 use tonic::Code;
 
-use super::apply::project;
+use crate::apply::project;
 use crate::connection::Connection;
 use crate::deletion::{
     DeleteOptions, delete_and_wait, delete_objects, parse_selector, report_when_deleted,

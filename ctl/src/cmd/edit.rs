@@ -13,7 +13,8 @@ use dray_proto::v1::config_service_client::ConfigServiceClient;
 use dray_proto::v1::{Config, Namespace, RevealConfigRequest, Workload};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{EXIT_INTERRUPTED, apply};
+use super::EXIT_INTERRUPTED;
+use crate::apply::{self, ApplyOptions};
 use crate::connection::{Connection, variable};
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
@@ -84,7 +85,7 @@ pub(crate) async fn run(
 
     let applied = match edited {
         Ok(()) => {
-            unless_interrupted(apply::run(&apply::Args::for_file(&path), connection, out)).await
+            unless_interrupted(apply::run(&ApplyOptions::for_file(&path), connection, out)).await
         }
         Err(error) => Err(error),
     };

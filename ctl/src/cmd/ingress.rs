@@ -17,7 +17,7 @@ use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 use dray_proto::v1::{self as wire, exec_request, exec_response};
 use serde_json::{Value, json};
 
-use super::apply::request::send;
+use crate::apply::request::send;
 use crate::output::Printer;
 use crate::stream::container::{containers, next, open_streams};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready, with_timeout};

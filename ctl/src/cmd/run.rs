@@ -25,7 +25,8 @@ use dray_proto::v1::{
     self as wire, ApplyRequest, PullPolicy, RestartMode, Task, TaskPhase, Workload, WorkloadType,
 };
 
-use super::{EXIT_INTERRUPTED, apply};
+use super::EXIT_INTERRUPTED;
+use crate::apply;
 use crate::deletion;
 use crate::error::{UsageError, bail_usage};
 use crate::object::{ObjectKind, ObjectSelection, status_message};

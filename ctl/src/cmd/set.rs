@@ -10,7 +10,7 @@ use dray_proto::status::Reason;
 use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Template, Workload};
 
-use super::apply::request;
+use crate::apply::request;
 use crate::error::{UsageError, bail_usage};
 use crate::output::text::dry_suffix;
 use crate::output::{Printer, enum_name};

@@ -278,10 +278,9 @@ mod tests {
             .map(|entry| format!("cmd::{}", entry.unwrap().path().file_stem().unwrap().display()))
             .collect();
 
-        // Every command that writes a manifest's objects does so through `apply`.
+        assert!(!imports_between_children(&src, "object").is_empty(), "the search finds nothing");
         let mut found = imports_between_children(&src, "cmd");
-        assert!(found.contains(&("cmd::edit".into(), "cmd::apply".into())), "{found:?}");
-        found.retain(|(_, to)| commands.contains(to) && to != "cmd::apply");
+        found.retain(|(_, to)| commands.contains(to));
 
         assert!(found.is_empty(), "move what these share beside `cmd`: {found:?}");
     }

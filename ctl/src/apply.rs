@@ -1,0 +1,343 @@
+//! Creates and updates objects from manifests, for `apply`, `diff` and the commands that write a
+//! manifest for the user.
+//!
+//! The schedulers apply all manifests as one change. Only a Compose project is applied in steps,
+//! because its workloads wait for each other; it is validated as a whole first.
+
+pub(crate) mod project;
+mod project_volumes;
+mod prune;
+pub(crate) mod request;
+
+use std::process::ExitCode;
+
+use dray_api::Object as _;
+use dray_client::Client;
+use dray_compose::Project;
+use dray_model::selector::Selector;
+use dray_proto::v1::apply_result::Result as Applied;
+use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Change, ObjectResult, Workload};
+use project::BuildPolicy;
+use prune::PruneScope;
+use request::apply_manifests;
+
+use crate::connection::Connection;
+use crate::deletion::{parse_selector, wait_until_deleted};
+use crate::manifest::{self, ComposeArgs, Manifest, ManifestProblems, Manifests};
+use crate::object::{self, Object};
+use crate::output::text::dry_suffix;
+use crate::output::{Format, Printer, enum_name, style};
+use crate::render::diff;
+use crate::render::secret::Stored;
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready, with_timeout};
+
+// The flags of `clusterctl apply`. A doc comment would replace the command's description.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct ApplyOptions {
+    /// Manifest, Compose file, or directory containing either (- for stdin)
+    #[arg(short = 'f', long = "filename", required = true, value_name = "FILE")]
+    files: Vec<String>,
+    /// Validate the request without making changes
+    #[arg(long)]
+    dry_run: bool,
+    /// Print a diff of the changes
+    #[arg(long)]
+    diff: bool,
+    /// Delete the workloads of -l, or of the Compose project, that aren't in the files
+    #[arg(long)]
+    prune: bool,
+    /// Label selector for --prune, which all of the files' workloads must match
+    #[arg(short = 'l', long, value_name = "LABELS", requires = "prune")]
+    #[arg(value_parser = parse_selector)]
+    selector: Option<Selector>,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Output format
+    #[arg(short, long, default_value = "table")]
+    output: Format,
+    #[command(flatten)]
+    compose: ComposeArgs,
+    /// Rebuild the project's images even if they already exist in the cluster
+    #[arg(long, help_heading = "Compose files")]
+    build: bool,
+}
+
+impl ApplyOptions {
+    /// Returns the options equivalent to `apply -f PATH`.
+    pub(crate) fn for_file(path: &std::path::Path) -> ApplyOptions {
+        ApplyOptions {
+            files: vec![path.display().to_string()],
+            wait: WaitFlags::NO_WAIT,
+            ..ApplyOptions::default()
+        }
+    }
+
+    fn build_policy(&self) -> BuildPolicy {
+        match (self.dry_run, self.build) {
+            (true, _) => BuildPolicy::Never,
+            (false, true) => BuildPolicy::Always,
+            (false, false) => BuildPolicy::IfMissing,
+        }
+    }
+}
+
+/// Applies the files, prints the results, and waits until the workloads are ready.
+pub(crate) async fn run(
+    args: &ApplyOptions,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let mut manifests = manifest::load(&args.files, &args.compose, connection)?;
+    let prune_scope =
+        if args.prune { Some(PruneScope::of(&manifests, args.selector.as_ref())?) } else { None };
+
+    let client = connection.client()?;
+    project::prepare(&client, &mut manifests, args.build_policy(), out).await?;
+
+    let results = match &manifests.project {
+        Some(project) => apply_project(args, &client, &manifests, project, out).await?,
+        None => apply(args, &client, &manifests.all, ApplyRequest::default(), out).await?,
+    };
+    if !args.output.is_human_readable() {
+        let mut objects = Vec::new();
+        for result in &results {
+            objects.extend(object(&client, result, args.dry_run).await?);
+        }
+        out.objects(&objects, style(args.output), objects.len() == 1)?;
+    }
+
+    if args.wait.is_enabled() && !args.dry_run {
+        let goals = results.iter().filter_map(workload).map(WaitGoal::after_apply).collect();
+        wait_until_ready(&client, goals, out).await?;
+        crate::wait::wait_for_hosts(&client, results.iter().filter_map(workload).collect(), out)
+            .await?;
+    }
+
+    if let Some(scope) = &prune_scope {
+        prune(args, scope, &client, out).await?;
+    }
+
+    if let Some(Project { name, .. }) = manifests.project.as_ref().filter(|_| !args.dry_run) {
+        out.note(format_args!("run `clusterctl -n {name} get tasks` to see the project's tasks"));
+    }
+
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn prune(
+    args: &ApplyOptions,
+    scope: &PruneScope,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let pruned = scope.prune(client, args.dry_run).await?;
+    for name in &pruned.names {
+        let line = format!("workload/{name} pruned{}", dry_suffix(args.dry_run));
+        if args.output.is_human_readable() {
+            out.line(line)?;
+        } else {
+            out.note(line);
+        }
+    }
+
+    if args.wait.is_enabled() && !args.dry_run {
+        let gone = async |out: &mut Printer| wait_until_deleted(client, &pruned, out).await;
+        with_timeout(client, "waiting for the deletion", out, gone).await?;
+    }
+
+    Ok(())
+}
+
+/// Prints the changes that manifests would make. Returns whether there are any.
+pub(crate) async fn compare(
+    files: &[String],
+    compose: &ComposeArgs,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<bool> {
+    let mut manifests = manifest::load(files, compose, connection)?;
+    let client = connection.client()?;
+    project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
+
+    // Clear the etags so that a stale manifest can still be diffed.
+    for workload in manifests.workloads_mut() {
+        workload.metadata_mut().etag.clear();
+    }
+
+    let options = ApplyRequest { validate_only: true, ..Default::default() };
+    let mut changes = apply_manifests(&client, &manifests.all, options, out).await?;
+    changes.retain(|result| change(result) != Change::Unchanged);
+
+    for result in &changes {
+        match result {
+            Applied::Workload(response) => show_diff(response, out)?,
+            Applied::Secret(response) => Stored::from(response.clone()).report(true, out)?,
+            Applied::Config(response) => Stored::from(response.clone()).report(true, out)?,
+            Applied::Object(result) => report_object(result, true, out)?,
+        }
+    }
+
+    Ok(!changes.is_empty())
+}
+
+/// Applies manifests as one change, and prints the results. `options` has the other fields of the
+/// request.
+async fn apply(
+    args: &ApplyOptions,
+    client: &Client,
+    manifests: &[Manifest],
+    options: ApplyRequest,
+    out: &mut Printer,
+) -> anyhow::Result<Vec<Applied>> {
+    let options = ApplyRequest { validate_only: args.dry_run, ..options };
+    let results = apply_manifests(client, manifests, options, out).await?;
+    for result in &results {
+        match result {
+            Applied::Workload(response) => report(args, response, out)?,
+            _ if !args.output.is_human_readable() => {}
+            Applied::Secret(response) => {
+                Stored::from(response.clone()).report(args.dry_run, out)?
+            }
+            Applied::Config(response) => {
+                Stored::from(response.clone()).report(args.dry_run, out)?
+            }
+            Applied::Object(result) => report_object(result, args.dry_run, out)?,
+        }
+    }
+
+    Ok(results)
+}
+
+/// Validates a Compose project and pulls its images. Then stores its namespace, secrets and
+/// configs, and applies each workload once its dependencies are met.
+async fn apply_project(
+    args: &ApplyOptions,
+    client: &Client,
+    manifests: &Manifests,
+    project: &Project,
+    out: &mut Printer,
+) -> anyhow::Result<Vec<Applied>> {
+    let options = || ApplyRequest { project: project.name.clone(), ..Default::default() };
+    let handovers = project_volumes::plan(client, &project.name, manifests, out).await?;
+    if args.dry_run {
+        return apply(args, client, &manifests.all, options(), out).await;
+    }
+
+    apply_manifests(
+        client,
+        &manifests.all,
+        ApplyRequest { validate_only: true, pull: true, ..options() },
+        out,
+    )
+    .await?;
+
+    let (others, workloads) =
+        manifests.all.split_at(manifests.all.len() - manifests.workloads().count());
+    let mut results = Vec::new();
+    if !others.is_empty() {
+        let deferred_workloads = workloads.iter().map(|manifest| manifest.name().into()).collect();
+        results =
+            apply(args, client, others, ApplyRequest { deferred_workloads, ..options() }, out)
+                .await?;
+    }
+
+    project_volumes::perform(client, &handovers, out).await?;
+    for manifest in workloads {
+        let service = project::service(project, manifest.name());
+        if let Some(service) = service {
+            let applied: Vec<&Workload> = results.iter().filter_map(workload).collect();
+            project::wait_for_dependencies(client, project, service, &applied, out).await?;
+        }
+
+        let applied = apply(args, client, std::slice::from_ref(manifest), options(), out).await;
+        results.extend(applied.map_err(|error| late_error(manifest, error))?);
+        if let (Some(_), Some(Applied::Workload(response))) = (service, results.last_mut()) {
+            project::retry_failed(client, response, out).await?;
+        }
+    }
+
+    Ok(results)
+}
+
+/// Rewords the error of a workload that was refused after earlier ones were applied.
+/// [`ManifestProblems`] would claim that nothing was changed.
+fn late_error(manifest: &Manifest, error: anyhow::Error) -> anyhow::Error {
+    match error.downcast::<ManifestProblems>() {
+        Ok(problems) => anyhow::Error::msg(
+            problems.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"),
+        ),
+        Err(error) => error.context(format!("workload/{}", manifest.name())),
+    }
+}
+
+fn workload(result: &Applied) -> Option<&Workload> {
+    if let Applied::Workload(response) = result { response.workload.as_ref() } else { None }
+}
+
+/// Returns the object that was applied. A generic result has only its name, so it is fetched, if it
+/// was stored.
+async fn object(
+    client: &Client,
+    result: &Applied,
+    dry_run: bool,
+) -> anyhow::Result<Option<Object>> {
+    Ok(match result {
+        Applied::Workload(response) => response.workload.clone().map(Object::Workload),
+        Applied::Secret(response) => response.secret.clone().map(Object::Secret),
+        Applied::Config(response) => response.config.clone().map(Object::Config),
+        Applied::Object(_) if dry_run => None,
+        Applied::Object(result) => {
+            Some(object::get(client, result.kind.parse()?, &result.name).await?)
+        }
+    })
+}
+
+fn change(result: &Applied) -> Change {
+    match result {
+        Applied::Workload(response) => response.change(),
+        Applied::Secret(response) => response.change(),
+        Applied::Config(response) => response.change(),
+        Applied::Object(result) => result.change(),
+    }
+}
+
+fn report_object(result: &ObjectResult, dry_run: bool, out: &mut Printer) -> std::io::Result<()> {
+    let change = enum_name::change(result.change());
+    let dry = dry_suffix(dry_run);
+    let fields = match &result.changed_fields[..] {
+        [] => String::new(),
+        fields => format!(": {}", fields.join(", ")),
+    };
+    out.line(format_args!("{}/{} {change}{dry}{fields}", result.kind, result.name))
+}
+
+fn report(
+    args: &ApplyOptions,
+    response: &ApplyWorkloadResponse,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let name = response.workload.as_ref().map_or("", Workload::name);
+    if args.diff {
+        show_diff(response, out)?;
+    }
+
+    if args.output.is_human_readable() {
+        let dry = dry_suffix(args.dry_run);
+        out.line(format_args!("workload/{name} {}{dry}", enum_name::change(response.change())))?;
+    }
+
+    for warning in &response.warnings {
+        out.warning(format_args!("workload/{name}: {warning}"));
+    }
+
+    Ok(())
+}
+
+fn show_diff(response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {
+    let Some(workload) = &response.workload else { return Ok(()) };
+    if response.change() == Change::Unchanged {
+        return Ok(());
+    }
+    let text = diff::specs(workload.name(), response.previous.clone(), workload.spec.clone())?;
+    Ok(diff::print(out, &text)?)
+}
