@@ -163,9 +163,9 @@ impl Runtime {
         Ok(container)
     }
 
-    /// Prepares to restore a container: creates the cgroup and mounts and starts a waiting CRIU,
-    /// but no container process. The caller then provides the CRIU images and the files
-    /// ([`Runtime::mount_for_restore`]), and calls [`Container::restore`].
+    /// Prepares to restore a container: creates the cgroup and mounts, but no container process.
+    /// The caller then provides the CRIU images and the files ([`Runtime::mount_for_restore`]), and
+    /// calls [`Container::restore`].
     ///
     /// # Errors
     /// Fails if the container already exists, or its shim can't be started or fails a setup step.

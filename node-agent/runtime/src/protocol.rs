@@ -44,7 +44,7 @@ pub(crate) enum ShimRequest {
     /// Create the container's cgroup, namespaces and root filesystem from `spec.json`, and keep its
     /// init process waiting for [`ShimRequest::Start`].
     Create,
-    /// Prepare a restore: create the cgroup and mounts and start CRIU, but no container process.
+    /// Prepare a restore: create the cgroup and mounts, but no container process.
     Prepare(RestoreParams),
     /// Attach the mounts of [`crate::Bundle::filesystems`], which come with the request, for the
     /// restore.
