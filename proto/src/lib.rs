@@ -48,6 +48,7 @@ mod generated {
         unused_qualifications,
         clippy::all,
         clippy::allow_attributes_without_reason,
+        clippy::missing_errors_doc,
         clippy::too_many_lines,
         clippy::unwrap_used,
         rustdoc::all,

@@ -21,6 +21,7 @@ impl OsError {
 }
 
 /// Turns the error of `std`, `nix` or `rustix` into an [`OsError`]. Allocates only on failure.
+#[expect(clippy::missing_errors_doc, reason = "these only annotate an error")]
 pub trait OsContext<T>: Sized {
     /// Reports an error as "failed to OPERATION".
     fn context(self, operation: impl Display) -> Result<T, OsError>;

@@ -15,6 +15,8 @@
 //!
 //! The harness doesn't sleep for results: [`wait`] polls a condition until a deadline.
 
+#![allow(clippy::missing_errors_doc, reason = "any error fails the test")]
+
 pub mod app_fixture;
 pub mod background;
 pub mod churn;

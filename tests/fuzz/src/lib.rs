@@ -7,6 +7,8 @@
 //! `make fuzz` runs the targets. To keep a crash as a test, copy its input to
 //! `regressions/TARGET/`.
 
+#![allow(clippy::missing_errors_doc, reason = "any error fails the test")]
+
 pub mod checkpoint_file;
 pub mod compose;
 pub mod criu_images;

@@ -11,6 +11,7 @@
 //! After **every** event, [`check`] verifies the cluster's invariants. A run is fully determined by
 //! its seed, which a failure prints.
 
+#![allow(clippy::missing_errors_doc, reason = "any error fails the test")]
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]
 

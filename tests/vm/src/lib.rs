@@ -10,6 +10,8 @@
 //!
 //! `image/build.sh` builds the VM images.
 
+#![allow(clippy::missing_errors_doc, reason = "any error fails the test")]
+
 pub mod cluster;
 pub mod counter;
 pub mod guest;

@@ -26,8 +26,13 @@ use crate::x86_64::Platform;
 
 /// The ordered stream to the target.
 pub trait Sink {
+    /// # Errors
+    /// Fails once the stream to the target has ended.
     fn update(&mut self, update: &Update) -> Result<()>;
     /// `owner` is what [`crate::Target::write`] takes.
+    ///
+    /// # Errors
+    /// Fails once the stream to the target has ended.
     fn pages(&mut self, owner: u32, pages: PageBatch<'_>) -> Result<()>;
     /// Returns how many more bytes of memory may be read before the next call. Zero ends the round
     /// early.
