@@ -40,8 +40,9 @@ Examples:
   # On a machine without a browser, for `ssh -L 7070:localhost:7070`
   clusterctl ui --port 7070 --no-browser
 
-The link logs in as you, without the rights of an admin, until the command ends. Press Ctrl-C to stop
-it. The schedulers also serve the console, to anybody with a token: see docs/console.md.";
+The link logs in as you, without the rights of an admin, until the command ends.
+Press Ctrl-C to stop it. The schedulers also serve the console, to anybody with a token:
+see docs/console.md.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
