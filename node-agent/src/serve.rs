@@ -149,7 +149,6 @@ fn refuse(caller: &Caller) -> Status {
     Status::permission_denied(format!("{caller} is not allowed to call this node agent RPC"))
 }
 
-#[tonic::async_trait]
 impl PeerService for AgentService {
     type MigrateStream = ResponseStream<MigrateResponse>;
     type MigrateMemoryStream = ResponseStream<MigrateResponse>;

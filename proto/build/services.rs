@@ -91,7 +91,6 @@ fn server_module(service: &Service) -> String {
             pub const SERVICE_NAME: &str = \"{package}.{proto_name}\";
 
             {docs}
-            #[tonic::async_trait]
             pub trait {name}: Send + Sync + 'static {{
                 {methods}
             }}
@@ -116,6 +115,8 @@ fn server_module(service: &Service) -> String {
     )
 }
 
+/// The traits don't use `async_trait`. Its lifetime bounds keep rustc from caching that a type is
+/// `Send`, so it would prove that for the whole cluster state, several times in every call.
 fn trait_method(method: &Method) -> String {
     let Method { name, proto_name, input_type, output_type, .. } = method;
     let docs = docs(&method.comments);
@@ -136,8 +137,8 @@ fn trait_method(method: &Method) -> String {
     format!(
         "{stream_type}
         {docs}
-        async fn {name}(&self, request: tonic::Request<{request}>)
-            -> Result<tonic::Response<{response}>, tonic::Status>;\n"
+        fn {name}(&self, request: tonic::Request<{request}>)
+            -> impl Future<Output = Result<tonic::Response<{response}>, tonic::Status>> + Send;\n"
     )
 }
 
@@ -147,7 +148,11 @@ fn route(service: &Service, method: &Method) -> String {
     let respond = if method.server_streaming { "respond_all" } else { "respond_one" };
 
     format!(
-        "{path:?} => rpc::handler(service, |it, request| T::{name}(it, request), rpc::{respond}),\n"
+        "{path:?} => rpc::handler(
+            service,
+            |it, request| Box::pin(T::{name}(it, request)),
+            rpc::{respond},
+        ),\n"
     )
 }
 

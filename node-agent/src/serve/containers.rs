@@ -24,7 +24,6 @@ use tonic::{Request, Response, Status};
 use super::{AgentService, RpcResult, require_scheduler};
 use crate::rpc::{self, ResponseStream};
 
-#[tonic::async_trait]
 impl NodeContainerService for AgentService {
     type AttachStream = ResponseStream<AttachResponse>;
     type CopyOutStream = ResponseStream<CopyOutResponse>;

@@ -23,7 +23,6 @@ use crate::storage::images::{self, ProgressTracker, registry};
 /// Interval between progress updates during a container image pull or push.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-#[tonic::async_trait]
 impl NodeImageService for AgentService {
     type FetchBlobStream = BoxStream<'static, Result<v1::Chunk, Status>>;
     type PullStream = ResponseStream<wire::NodeImageEvent>;

@@ -68,7 +68,6 @@ struct Item {
 /// An error, and the position of the document that caused it.
 type DocumentError = (usize, Status);
 
-#[tonic::async_trait]
 impl ApplyService for Api {
     type ApplyStream = ResponseStream<wire::ApplyResponse>;
 

@@ -18,7 +18,6 @@ use super::objects::{changed, stored_as_object};
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-#[tonic::async_trait]
 impl BackupScheduleService for Api {
     reads! {
         get_backup_schedule(GetBackupScheduleRequest) -> BackupSchedule,

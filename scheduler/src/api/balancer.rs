@@ -28,7 +28,6 @@ use crate::nodes::usage::{self, UsageDetail, with_metrics};
 
 const MIGRATIONS_DEFAULT: u32 = 10;
 
-#[tonic::async_trait]
 impl BalancerService for Api {
     async fn get_balancer(
         &self,

@@ -32,7 +32,6 @@ use crate::cluster::RpcResult;
 /// Maximum size of an imported checkpoint file.
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
-#[tonic::async_trait]
 impl CheckpointService for Api {
     type ExportCheckpointStream = ResponseStream<wire::Chunk>;
 

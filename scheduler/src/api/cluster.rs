@@ -17,7 +17,6 @@ use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use crate::cluster::trust::rotation_blocker;
 
-#[tonic::async_trait]
 impl ClusterService for Api {
     type CreateBackupStream = ResponseStream<wire::Chunk>;
 

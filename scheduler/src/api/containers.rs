@@ -32,7 +32,6 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of nodes queried for container statistics concurrently.
 const STATS_NODES_MAX: usize = 256;
 
-#[tonic::async_trait]
 impl ContainerService for Api {
     type LogsStream = ResponseStream<wire::LogsResponse>;
     type ExecStream = ResponseStream<wire::ExecResponse>;

@@ -38,7 +38,6 @@ const NODES_TRIED_MAX: usize = 5;
 /// A node's name, and a gRPC client for its agent's `NodeImageService`.
 pub(super) type ImageAgent = (NodeName, NodeImageServiceClient<Channel>);
 
-#[tonic::async_trait]
 impl ImageService for Api {
     type PullImageStream = stream::ResponseStream<wire::ImageEvent>;
     type PushImageStream = stream::ResponseStream<wire::ImageEvent>;

@@ -15,7 +15,6 @@ use wire::ingress_service_server::IngressService;
 use super::Api;
 use super::kind::{Kind, View, reads, render_conditions};
 
-#[tonic::async_trait]
 impl IngressService for Api {
     reads! {
         get_ingress(GetIngressRequest) -> Ingress,

@@ -16,7 +16,6 @@ use super::objects::stored_as_object;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-#[tonic::async_trait]
 impl IpPoolService for Api {
     reads! {
         get_ip_pool(GetIpPoolRequest) -> IpPool,

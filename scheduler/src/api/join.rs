@@ -34,7 +34,6 @@ pub(super) fn server(api: Api) -> JoinServiceServer<Joins> {
     JoinServiceServer::new(joins).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX)
 }
 
-#[tonic::async_trait]
 impl JoinService for Joins {
     async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinResponse> {
         let cluster = &self.api.cluster;

@@ -530,8 +530,7 @@ macro_rules! own_changes {
 }
 pub(super) use own_changes;
 
-/// Defines the calls that read a kind, inside the `impl` of its gRPC service. `async_trait` can't
-/// see into a macro, so they are written in the form that it expands to.
+/// Defines the calls that read a kind, inside the `impl` of its gRPC service.
 macro_rules! reads {
     (
         $get:ident($Get:ident) -> $kind:ident,
@@ -541,54 +540,53 @@ macro_rules! reads {
     ) => {
         type $Stream = $crate::api::stream::ResponseStream<wire::$Message>;
 
-        reads!(
-            @ $get($Get) -> wire::$kind,
-            async |api: &Api, request: wire::$Get| api.get(&request.name).await
-        );
+        async fn $get(
+            &self,
+            request: tonic::Request<wire::$Get>,
+        ) -> $crate::cluster::RpcResult<wire::$kind> {
+            self.get(&request.into_inner().name).await
+        }
 
-        reads!(@ $list($List) -> wire::$Page, async |api: &Api, request: wire::$List| {
+        async fn $list(
+            &self,
+            request: tonic::Request<wire::$List>,
+        ) -> $crate::cluster::RpcResult<wire::$Page> {
+            let request = request.into_inner();
             let selection =
                 $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?
-                    .restrict(api)?;
+                    .restrict(self)?;
             let page =
-                api.list(selection, (request.page_size, &request.page_token), request.allow_stale);
+                self.list(selection, (request.page_size, &request.page_token), request.allow_stale);
             let (items, next_page_token, index) = page.await?;
             Ok(tonic::Response::new(wire::$Page { items, next_page_token, index }))
-        });
+        }
 
-        reads!(@ $watch($Watch) -> Self::$Stream, async |api: &Api, request: wire::$Watch| {
+        async fn $watch(
+            &self,
+            request: tonic::Request<wire::$Watch>,
+        ) -> $crate::cluster::RpcResult<Self::$Stream> {
+            let request = request.into_inner();
             let selection =
                 $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?
-                    .restrict(api)?;
+                    .restrict(self)?;
             let message = |event: wire::WatchEventType, object, index| wire::$Message {
                 r#type: event.into(),
                 object,
                 index,
             };
-            api.watch(selection, request.after_index, message).await
-        });
+            self.watch(selection, request.after_index, message).await
+        }
 
-        $(reads!(@ $wait($Wait) -> wire::$kind, async |api: &Api, request: wire::$Wait| {
+        $(async fn $wait(
+            &self,
+            request: tonic::Request<wire::$Wait>,
+        ) -> $crate::cluster::RpcResult<wire::$kind> {
+            let request = request.into_inner();
             let condition =
                 if request.condition.is_empty() { $default } else { &request.condition };
-            api.wait(&request.name, condition, request.timeout, |_, condition| condition.into())
+            self.wait(&request.name, condition, request.timeout, |_, condition| condition.into())
                 .await
-        });)?
-    };
-    (
-        @ $call:ident($Request:ident) -> $Response:ty,
-        async |$api:ident: &Api, $request:ident: $type:ty| $body:expr
-    ) => {
-        fn $call<'api: 'call, 'call>(
-            &'api self,
-            request: tonic::Request<$type>,
-        ) -> futures::future::BoxFuture<'call, $crate::cluster::RpcResult<$Response>>
-        where
-            Self: 'call,
-        {
-            let ($api, $request) = (self, request.into_inner());
-            Box::pin(async move { $body })
-        }
+        })?
     };
 }
 pub(super) use reads;

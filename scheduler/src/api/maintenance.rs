@@ -28,7 +28,6 @@ const COMMAND_BYTES_MAX: usize = 4096;
 /// How many log entries a healthy scheduler may lag behind.
 const LAG_MAX: u64 = 100;
 
-#[tonic::async_trait]
 impl MaintenanceService for Api {
     async fn get_maintenance(
         &self,
@@ -124,7 +123,6 @@ impl MaintenanceService for Api {
     }
 }
 
-#[tonic::async_trait]
 impl ShutdownService for Api {
     async fn drain_self(&self, request: Request<DrainSelfRequest>) -> RpcResult<DrainSelfResponse> {
         let node = auth::node(&request)?;

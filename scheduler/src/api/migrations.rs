@@ -24,7 +24,6 @@ use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use crate::nodes::usage;
 
-#[tonic::async_trait]
 impl MigrationService for Api {
     reads! {
         get_migration(GetMigrationRequest) -> Migration,

@@ -16,7 +16,6 @@ use super::objects::stored_as_object;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-#[tonic::async_trait]
 impl NamespaceService for Api {
     reads! {
         get_namespace(GetNamespaceRequest) -> Namespace,

@@ -27,7 +27,6 @@ use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use crate::nodes::usage::{self, UsageDetail, with_metrics};
 
-#[tonic::async_trait]
 impl NodeService for Api {
     reads! {
         get_node(GetNodeRequest) -> Node,

@@ -23,7 +23,6 @@ use super::secrets::stored_as_secret;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-#[tonic::async_trait]
 impl RegistryService for Api {
     reads! {
         get_registry(GetRegistryRequest) -> Registry,

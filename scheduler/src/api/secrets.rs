@@ -67,7 +67,6 @@ macro_rules! stored_as_secret {
 }
 pub(super) use stored_as_secret;
 
-#[tonic::async_trait]
 impl SecretService for Api {
     reads! {
         get_secret(GetSecretRequest) -> Secret,
@@ -123,7 +122,6 @@ impl Kind for wire::Secret {
     }
 }
 
-#[tonic::async_trait]
 impl ConfigService for Api {
     reads! {
         get_config(GetConfigRequest) -> Config,
@@ -179,7 +177,6 @@ impl Kind for wire::Config {
     }
 }
 
-#[tonic::async_trait]
 impl NodeSecretService for Api {
     async fn fetch(&self, request: Request<SecretSource>) -> RpcResult<SecretContent> {
         let node = auth::node(&request)?;

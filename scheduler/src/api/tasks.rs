@@ -22,7 +22,6 @@ use super::workloads::labels_of;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-#[tonic::async_trait]
 impl TaskService for Api {
     reads! {
         get_task(GetTaskRequest) -> Task,

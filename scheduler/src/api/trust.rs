@@ -27,7 +27,6 @@ const LABELS_MAX: usize = 64;
 /// How long the start of a rotation waits for this scheduler to save the new key.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[tonic::async_trait]
 impl TrustService for Api {
     async fn create_join_token(
         &self,

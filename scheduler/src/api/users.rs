@@ -31,7 +31,6 @@ use crate::raft::error::ReadError;
 const LIFETIME_DEFAULT_MS: u64 = 90 * 24 * 3_600_000;
 const DESCRIPTION_BYTES_MAX: usize = 256;
 
-#[tonic::async_trait]
 impl UserService for Api {
     type ExportAuditLogStream = ResponseStream<wire::AuditEntry>;
 
@@ -161,7 +160,6 @@ impl UserService for Api {
     }
 }
 
-#[tonic::async_trait]
 impl AccessService for Api {
     async fn check_metrics_access(
         &self,

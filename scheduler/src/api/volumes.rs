@@ -32,7 +32,6 @@ use crate::cluster::{RpcResult, try_call};
 /// Timeout for fetching volume usage from a node while listing volumes.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-#[tonic::async_trait]
 impl VolumeService for Api {
     type ExportVolumeStream = ResponseStream<wire::Chunk>;
 

@@ -26,7 +26,6 @@ use super::kind::{
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-#[tonic::async_trait]
 impl WorkloadService for Api {
     reads! {
         get_workload(GetWorkloadRequest) -> Workload,

@@ -133,7 +133,6 @@ impl EndpointsService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::endpoint_service_server::EndpointService for EndpointsService {
     type WatchStream = ReceiverStream<Result<wire::EndpointUpdateResponse, Status>>;
 

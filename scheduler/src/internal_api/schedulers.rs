@@ -69,7 +69,6 @@ impl Interceptor for RaftService {
     }
 }
 
-#[tonic::async_trait]
 impl raft_service_server::RaftService for RaftService {
     type ReadAuditLogStream = BoxStream<'static, Result<AuditEntry, Status>>;
     type TransfersStream = ReceiverStream<Result<TransferProgress, Status>>;

@@ -226,7 +226,6 @@ struct Attachment {
     signals: SessionSignals,
 }
 
-#[tonic::async_trait]
 impl session_service_server::SessionService for SessionService {
     type AttachStream = BoxStream<'static, Result<wire::SchedulerMessage, Status>>;
     type RelayStream = BoxStream<'static, Result<wire::RelayedBytes, Status>>;

@@ -14,7 +14,6 @@ use crate::relays::{Boxed, FakePeer, not_implemented};
 
 type Reply<T> = Result<Response<T>, Status>;
 
-#[tonic::async_trait]
 impl NodeImageService for FakePeer {
     type FetchBlobStream = Boxed<wire::Chunk>;
     type PullStream = Boxed<internal::NodeImageEvent>;

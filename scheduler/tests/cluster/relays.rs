@@ -76,7 +76,6 @@ pub(crate) fn not_implemented<T>() -> Result<T, Status> {
     Err(Status::unimplemented("not implemented in this test"))
 }
 
-#[tonic::async_trait]
 impl PeerService for FakePeer {
     type MigrateStream = Boxed<internal::MigrateResponse>;
     type MigrateMemoryStream = Boxed<internal::MigrateResponse>;
