@@ -1,7 +1,7 @@
-//! End-to-end demo in four scenarios. First, the load balancer relieves an overloaded node. Second,
-//! Redis is migrated to another node and back under a single-connection client, with the Raft
-//! leader killed in between. Third, PostgreSQL is drained off a node and back under pgbench.
-//! Fourth, every node reboots under load.
+//! End-to-end demo in four scenarios. First, Redis is migrated to another node and back under a
+//! single-connection client, with the Raft leader killed in between. Second, PostgreSQL is drained
+//! off a node and back under pgbench. Third, the load balancer relieves an overloaded node. Fourth,
+//! every node reboots under load.
 
 mod balancing;
 mod chart;
@@ -21,6 +21,7 @@ use scenario::ScenarioResult;
 
 const NAME: &str = "demo";
 const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
+const STARTING: &str = "clusterctl local up: starting a cluster of 3 schedulers and 3 nodes";
 
 fn main() -> ExitCode {
     match run() {
@@ -42,19 +43,25 @@ fn run() -> Result<()> {
         "release build"
     });
 
-    let balanced = balancing::run(NAME, &log)?;
-    log("clusterctl local up: starting a cluster of 3 schedulers and 3 nodes");
-    let mut results = Vec::new();
-    let mut rebooted = String::new();
+    let mut summary = Vec::new();
+    log(STARTING);
+    with_cluster(NAME, SIZE, |cluster| {
+        let _console = scenario::serve_console(cluster, &log)?;
+        let results = run_migration_scenarios(cluster, &log)?;
+        summary.extend(results.iter().map(ScenarioResult::summary_item));
+        Ok(())
+    })?;
 
+    summary.push(balancing::run(NAME, &log)?);
+
+    log(STARTING);
     with_cluster(NAME, SIZE, |cluster| {
         let console = scenario::serve_console(cluster, &log)?;
-        results = run_migration_scenarios(cluster, &log)?;
-        rebooted = reboot::run(cluster, &log)?;
+        summary.push(reboot::run(cluster, &log)?);
         drop(console);
 
         if std::env::args().any(|argument| argument == "--keep") {
-            print_summary(&balanced, &results, &rebooted);
+            print_summary(&summary);
             return exit_and_keep(cluster);
         }
 
@@ -63,17 +70,13 @@ fn run() -> Result<()> {
 
     log("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are \
          left behind");
-    print_summary(&balanced, &results, &rebooted);
+    print_summary(&summary);
 
     Ok(())
 }
 
-fn print_summary(balanced: &str, results: &[ScenarioResult], rebooted: &str) {
-    println!("\nSummary (all checks passed):\n{balanced}");
-    for act in results.iter() {
-        println!("{}", act.summary_item());
-    }
-    println!("{rebooted}");
+fn print_summary(items: &[String]) {
+    println!("\nSummary (all checks passed):\n{}", items.join("\n"));
 }
 
 /// Exits without the teardown, so that the cluster stays up.

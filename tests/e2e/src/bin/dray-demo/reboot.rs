@@ -6,11 +6,7 @@ use dray_e2e::promise::{self, Load};
 
 /// Returns the summary.
 pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<String> {
-    cluster.ctl(&["delete", "workload", "postgres", "client", "--volumes"])?;
-    for node in cluster.node_names().iter() {
-        cluster.ctl(&["uncordon", node]).map(drop)?;
-    }
-
+    cluster.import("postgres")?;
     cluster.import("python")?;
     // Without this image, the nodes pull Caddy's own.
     if repository().join("target/images/caddy.tar").exists() {
