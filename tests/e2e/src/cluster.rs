@@ -5,6 +5,7 @@ pub mod disks;
 pub mod faults;
 pub mod leaks;
 mod machines;
+mod rest;
 mod scrape;
 
 use std::fs::File;
@@ -432,7 +433,9 @@ impl Cluster {
     }
 
     fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>> {
-        let text = self.ctl(&["get", kind, "-A", "-o", "json"])?;
+        // `clusterctl` also finds another scheduler, waits for a leader, and joins pages.
+        let text = rest::list(&self.layout.socket(Member::scheduler(1)), kind)
+            .or_else(|_| self.ctl(&["get", kind, "-A", "-o", "json"]))?;
         let list: List<T> = serde_json::from_str(&text)
             .with_context(|| format!("failed to parse the list of {kind}: {text}"))?;
         Ok(list.items)
