@@ -1,5 +1,5 @@
-//! Runs the simulation for a few seeds and for every seed that has ever failed. `make campaigns`
-//! runs enough seeds to cover every fault.
+//! Runs the simulation for a few seeds and for seeds that once failed. `make campaigns` runs enough
+//! seeds to cover every fault.
 
 use std::ops::Range;
 
@@ -12,6 +12,9 @@ const BATCHES_MAX: u64 = 3;
 
 /// Seeds that failed in the past, one per line, each with a description of the bug.
 const REGRESSIONS: &str = include_str!("../regressions");
+/// How many of the newest regression seeds run without `DRAY_FULL_TESTS`. Changes to the simulator
+/// have given the older ones other scenarios.
+const RECENT_REGRESSIONS: usize = 5;
 
 #[test]
 fn seeds_keep_invariants() {
@@ -77,7 +80,10 @@ fn uncovered_injection(total: &RunStats) -> Option<Injection> {
 fn regression_seeds_pass() {
     let lines = REGRESSIONS.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     let seeds = lines.filter_map(|line| line.split_whitespace().next()?.parse().ok());
-    for seed in seeds {
+    let is_full = std::env::var_os("DRAY_FULL_TESTS").is_some();
+    let count = if is_full { usize::MAX } else { RECENT_REGRESSIONS };
+
+    for seed in seeds.rev().take(count) {
         if let Err(failure) = run(seed, false) {
             panic!("{failure}");
         }

@@ -42,7 +42,8 @@ fn every_node_reboots_and_no_client_notices() -> Result<()> {
             cluster.import(image)?;
         }
 
-        let load = Load { websockets: 1000, transactions_per_second: 100, is_emulated: false };
+        let websockets = short_or_full(100, 1000);
+        let load = Load { websockets, transactions_per_second: 100, is_emulated: false };
         let round = || {
             let before = boot_ids(cluster)?;
             cluster.ctl(&["cluster", "reboot", "--no-wait"])?;
