@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-MAKEFLAGS += --no-builtin-rules
+MAKEFLAGS += --no-builtin-rules --no-print-directory
 
 TOOLS := $(CURDIR)/target/tools
 # A Python environment with the clients that test the API.
@@ -21,6 +21,10 @@ BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
+# Makes targets side by side. After a failure it makes them in turn, so that the error is the last thing printed.
+overlap = $(MAKE) --jobs $(1) || $(MAKE) $(1)
+
+.PHONY: packages crates demo-binaries demo-files test-binaries test-files test-unit
 .PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all test-criu campaigns test-api test-upgrade test-vm programs lint lint-docs check check-macos bench replay book clean
 
 help: ## list the targets
@@ -28,6 +32,13 @@ help: ## list the targets
 
 setup: ## prepare this machine: packages, a CRIU that works here (deploy/setup-host.sh)
 	deploy/setup-host.sh
+
+# What the compiler needs.
+packages:
+	deploy/setup-host.sh --packages
+
+crates:
+	cargo fetch --locked --target host-tuple
 
 api-tools: ## install the clients that test the API: curl, buf, grpcurl and clients/python
 	deploy/host/install-tools.sh curl jq
@@ -50,8 +61,7 @@ console-tools: console ## install what the tests of the console need: Chromium, 
 		|| { echo 'install Node.js 20 or newer, or micromamba, and try again' >&2; exit 1; }
 
 images: setup ## build the example images in target/images
-	examples/images/build.sh
-	examples/images/build.sh python
+	examples/images/build.sh busybox redis postgres nginx python
 
 caddy: setup ## build an image of Caddy from conda-forge, for the tests of the ingress
 	command -v caddy >/dev/null \
@@ -59,10 +69,17 @@ caddy: setup ## build an image of Caddy from conda-forge, for the tests of the i
 		|| { echo 'install Caddy 2.7 or newer, or micromamba, and try again' >&2; exit 1; }
 	examples/images/build.sh caddy
 
-demo: images console ## load balancing, live migration of Redis and PostgreSQL under load, a leader failover and a rolling reboot (RELEASE=1 optimizes, KEEP=1 leaves the cluster up)
-	$(MAKE) caddy || echo "the demo will pull Caddy's official image"
-	cargo build --locked $(if $(RELEASE),--release) --workspace $(DEMO)
+demo: ## live migration of Redis and PostgreSQL under load, a leader failover, load balancing and a rolling reboot (RELEASE=1 optimizes, KEEP=1 leaves the cluster up)
+	+$(call overlap,demo-binaries demo-files)
 	target/$(if $(RELEASE),release,debug)/dray-demo $(if $(KEEP),--keep)
+
+demo-binaries: packages crates
+	cargo build --locked $(if $(RELEASE),--release) --workspace $(DEMO)
+
+# One at a time, because apt is locked while it installs.
+demo-files: packages
+	$(MAKE) --jobs=1 images console
+	$(MAKE) --assume-old=setup caddy || echo "the demo will pull Caddy's official image"
 
 dist: setup console ## Debian packages and a tarball in target/dist, checked with lintian (PROFILE=dev for a quick build)
 	command -v cargo-deb >/dev/null || cargo install --locked --root $(TOOLS) cargo-deb
@@ -81,9 +98,19 @@ fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS
 	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz
 	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
 
-test: images caddy api-tools console-tools ## unit, simulation and end-to-end tests, with a short run of each campaign
-	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl sshd:openssh-server htpasswd:apache2-utils prometheus journalctl:systemd pebble
+test: ## unit, simulation and end-to-end tests, with a short run of each campaign
+	+$(call overlap,test-binaries test-files)
 	tests/run.sh
+
+test-binaries: packages crates
+	cargo build --locked --workspace --bins --tests
+
+test-files: packages
+	$(MAKE) --jobs=1 images caddy api-tools console-tools
+	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl sshd:openssh-server htpasswd:apache2-utils prometheus journalctl:systemd pebble
+
+test-unit: ## the tests of the decisions, the API's types and the libraries, and the simulation; needs no root and installs nothing
+	tests/run.sh --unit
 
 # `make test` runs few repetitions of the tests that repeat. These variables make it run them all.
 test-all: export DRAY_FULL_TESTS := 1

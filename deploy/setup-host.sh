@@ -23,7 +23,7 @@ readonly minimum_rust=1.95
 
 usage() {
     cat <<EOF
-usage: ${0##*/} [--check]
+usage: ${0##*/} [--check | --packages]
 
 Prepares this machine (Debian 12, as root) for Dray:
   * installs missing packages: ${running_packages[*]} ${building_packages[*]}
@@ -35,6 +35,7 @@ Prepares this machine (Debian 12, as root) for Dray:
   * reports missing kernel features and their effects
 
   --check     only report; change nothing
+  --packages  only install the packages, which is enough to compile Dray
 Exit status: 0 if all requirements are met, 1 if a PROBLEM was reported, 2 for a usage error.
 EOF
 }
@@ -124,6 +125,8 @@ check_machine() {
 run() {
     check_machine
     "${mode}_packages"
+    if [[ $only_packages == yes ]]; then exit $((problems > 0)); fi
+
     check_rust
     "${mode}_pipe_size"
     check_kernel
@@ -137,10 +140,12 @@ run() {
 }
 
 mode=ensure
+only_packages=no
 for option; do
     case $option in
     --help | -h) usage && exit ;;
     --check) mode=check ;;
+    --packages) only_packages=yes ;;
     *) usage >&2 && exit 2 ;;
     esac
 done
