@@ -16,7 +16,7 @@ use dray_client::Client;
 use dray_compose::Project;
 use dray_model::selector::Selector;
 use dray_proto::v1::apply_result::Result as Applied;
-use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Change, ObjectResult, Workload};
+use dray_proto::v1::{ApplyRequest, Change, ObjectResult, PutWorkloadResponse, Workload};
 use project::BuildPolicy;
 use prune::PruneScope;
 use request::apply_manifests;
@@ -313,7 +313,7 @@ fn report_object(result: &ObjectResult, dry_run: bool, out: &mut Printer) -> std
 
 fn report(
     args: &ApplyOptions,
-    response: &ApplyWorkloadResponse,
+    response: &PutWorkloadResponse,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let name = response.workload.as_ref().map_or("", Workload::name);
@@ -333,7 +333,7 @@ fn report(
     Ok(())
 }
 
-fn show_diff(response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {
+fn show_diff(response: &PutWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {
     let Some(workload) = &response.workload else { return Ok(()) };
     if response.change() == Change::Unchanged {
         return Ok(());

@@ -7,8 +7,8 @@ use dray_client::{Client, request_id};
 use dray_proto::time;
 use dray_proto::v1::trust_service_client::TrustServiceClient;
 use dray_proto::v1::{
-    CreateJoinTokenRequest, DeleteJoinTokenRequest, GetJoinTokensRequest, GetJoinTokensResponse,
-    JoinToken, JoinTokenKind, Node, UnapprovedNode,
+    CreateJoinTokenRequest, DeleteJoinTokenRequest, JoinToken, JoinTokenKind,
+    ListJoinTokensRequest, ListJoinTokensResponse, Node, UnapprovedNode,
 };
 
 use crate::cluster_status;
@@ -69,10 +69,10 @@ pub(crate) async fn with_token(
     Ok(used.context("the machine hasn't used its join token; repeat the command")?.used_by)
 }
 
-pub(crate) async fn list_tokens(client: &Client) -> Result<GetJoinTokensResponse> {
+pub(crate) async fn list_tokens(client: &Client) -> Result<ListJoinTokensResponse> {
     Ok(client
         .call(async |channel| {
-            TrustServiceClient::new(channel).get_join_tokens(GetJoinTokensRequest {}).await
+            TrustServiceClient::new(channel).list_join_tokens(ListJoinTokensRequest {}).await
         })
         .await?)
 }

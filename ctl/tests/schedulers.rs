@@ -71,7 +71,7 @@ fn applied(request: wire::ApplyRequest) -> Vec<wire::ApplyResponse> {
             wire::Workload { status: workload_with("", false, false, "").status, ..asked };
         let change = wire::Change::Created.into();
         let response =
-            wire::ApplyWorkloadResponse { workload: Some(workload), change, ..Default::default() };
+            wire::PutWorkloadResponse { workload: Some(workload), change, ..Default::default() };
         let result =
             wire::ApplyResult { result: Some(wire::apply_result::Result::Workload(response)) };
         wire::ApplyResponse { message: Some(wire::apply_response::Message::Result(result)) }

@@ -12,7 +12,7 @@ use dray_model::image::{normalized, pinned};
 use dray_model::namespace::explicit;
 use dray_model::{VolumeId, namespace};
 use dray_proto::status::Reason;
-use dray_proto::v1::{ApplyWorkloadResponse, Image, Namespace, PullPolicy, Volume, Workload};
+use dray_proto::v1::{Image, Namespace, PullPolicy, PutWorkloadResponse, Volume, Workload};
 
 use crate::deletion::{DeleteOptions, delete_quietly};
 use crate::image::build::{BuildOptions, build};
@@ -303,7 +303,7 @@ pub(crate) async fn wait_for_dependencies(
 /// could never start.
 pub(crate) async fn retry_failed(
     client: &Client,
-    response: &mut ApplyWorkloadResponse,
+    response: &mut PutWorkloadResponse,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let Some(job) = &mut response.workload else { return Ok(()) };

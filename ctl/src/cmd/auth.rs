@@ -160,6 +160,6 @@ mod tests {
         }
 
         assert!(find("delete").is_err());
-        assert!(find("create workload").unwrap_err().0.contains("ApplyWorkload"));
+        assert!(find("create workload").unwrap_err().0.contains("PutWorkload"));
     }
 }

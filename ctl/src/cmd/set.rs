@@ -8,7 +8,7 @@ use dray_api::manifest::Definition;
 use dray_client::{CallError, Client};
 use dray_proto::status::Reason;
 use dray_proto::v1::apply_result::Result as Applied;
-use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Template, Workload};
+use dray_proto::v1::{ApplyRequest, PutWorkloadResponse, Template, Workload};
 
 use crate::apply::request;
 use crate::error::{UsageError, bail_usage};
@@ -94,7 +94,7 @@ async fn write(
     args: &ImageArgs,
     client: &Client,
     out: &mut Printer,
-) -> anyhow::Result<ApplyWorkloadResponse> {
+) -> anyhow::Result<PutWorkloadResponse> {
     let mut workload = Workload { status: None, ..client.get(&args.workload).await? };
     let template = workload.spec.get_or_insert_default().template.get_or_insert_default();
     for image in &args.images {

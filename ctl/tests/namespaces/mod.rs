@@ -25,7 +25,7 @@ fn requests_are_for_the_namespace() {
         ("describe db-0", "GetTask db-0.shop"),
         ("describe node-1", "GetNode node-1"),
         ("why db-0", "Explain db-0.shop"),
-        ("task processes db-0", "Top db-0.shop"),
+        ("task processes db-0", "ListProcesses db-0.shop"),
         ("top tasks db", "GetWorkload db.shop"),
         ("top nodes node-1", "GetNode node-1"),
         ("cp a db-0:/a", "GetTask db-0.shop"),

@@ -13,9 +13,11 @@ use dray_proto::internal::node_container_service_server::NodeContainerService;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::get_usage_history_request::Subject;
 use dray_proto::v1::{
-    AttachRequest, AttachResponse, CommitRequest, CopyInRequest, CopyInResponse, CopyOutRequest,
-    CopyOutResponse, DiffRequest, DiffResponse, GetUsageHistoryRequest, GetUsageHistoryResponse,
-    SignalRequest, SignalResponse, StatsRequest, StatsResponse, TopRequest, TopResponse,
+    AttachRequest, AttachResponse, CommitImageRequest, CopyInRequest, CopyInResponse,
+    CopyOutRequest, CopyOutResponse, GetUsageHistoryRequest, GetUsageHistoryResponse,
+    ListContainerStatsRequest, ListContainerStatsResponse, ListFileChangesRequest,
+    ListFileChangesResponse, ListProcessesRequest, ListProcessesResponse, SignalRequest,
+    SignalResponse,
 };
 use futures::stream::{self, BoxStream, StreamExt};
 pub(crate) use signal::SentSignals;
@@ -27,7 +29,7 @@ use crate::rpc::{self, ResponseStream};
 impl NodeContainerService for AgentService {
     type AttachStream = ResponseStream<AttachResponse>;
     type CopyOutStream = ResponseStream<CopyOutResponse>;
-    type DiffStream = BoxStream<'static, Result<DiffResponse, Status>>;
+    type ListFileChangesStream = BoxStream<'static, Result<ListFileChangesResponse, Status>>;
 
     async fn attach(
         &self,
@@ -55,12 +57,18 @@ impl NodeContainerService for AgentService {
         signal::signal(self, request.get_ref()).await.map(Response::new)
     }
 
-    async fn top(&self, request: Request<TopRequest>) -> RpcResult<TopResponse> {
+    async fn list_processes(
+        &self,
+        request: Request<ListProcessesRequest>,
+    ) -> RpcResult<ListProcessesResponse> {
         require_scheduler(&request)?;
         usage::top(self, request.get_ref()).await.map(Response::new)
     }
 
-    async fn stats(&self, request: Request<StatsRequest>) -> RpcResult<StatsResponse> {
+    async fn list_container_stats(
+        &self,
+        request: Request<ListContainerStatsRequest>,
+    ) -> RpcResult<ListContainerStatsResponse> {
         require_scheduler(&request)?;
         usage::stats(self, &request.get_ref().names).await.map(Response::new)
     }
@@ -81,13 +89,16 @@ impl NodeContainerService for AgentService {
         Ok(Response::new(GetUsageHistoryResponse { items }))
     }
 
-    async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
+    async fn list_file_changes(
+        &self,
+        request: Request<ListFileChangesRequest>,
+    ) -> RpcResult<Self::ListFileChangesStream> {
         require_scheduler(&request)?;
         let changes = changes::diff(self, request.get_ref()).await?;
         Ok(Response::new(stream::iter(changes).map(Ok).boxed()))
     }
 
-    async fn commit(&self, request: Request<CommitRequest>) -> RpcResult<StoredImage> {
+    async fn commit_image(&self, request: Request<CommitImageRequest>) -> RpcResult<StoredImage> {
         require_scheduler(&request)?;
         changes::commit(self, request.into_inner()).await.map(Response::new)
     }

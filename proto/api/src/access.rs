@@ -38,7 +38,7 @@ const TABLE: &[(Right, &str)] = &[
         Right::Shared(Metrics),
         "GetCluster GetBalancer GetNode ListNodes WatchNodes WaitNode ListNodeUsage",
     ),
-    (Right::Namespace(Metrics), "Stats ListTaskUsage GetUsageHistory"),
+    (Right::Namespace(Metrics), "ListContainerStats ListTaskUsage GetUsageHistory"),
     (Right::Shared(Viewer), "GetImage ListImages WatchImages InspectImage"),
     (
         Right::Namespace(Viewer),
@@ -48,7 +48,7 @@ const TABLE: &[(Right, &str)] = &[
          GetBackupSchedule ListBackupSchedules WatchBackupSchedules WaitBackupSchedule GetIngress \
          ListIngresses WatchIngresses WaitIngress GetSecret ListSecrets WatchSecrets GetConfig \
          ListConfigs WatchConfigs GetNamespace ListNamespaces WatchNamespaces GetEvent ListEvents \
-         WatchEvents Logs Top Diff Explain",
+         WatchEvents Logs ListProcesses ListFileChanges Explain",
     ),
     (
         Right::Cluster(Viewer),
@@ -57,18 +57,19 @@ const TABLE: &[(Right, &str)] = &[
     ),
     (
         Right::Namespace(Operator),
-        "Apply ApplyWorkload DeleteWorkload ScaleWorkload RestartWorkload UndoWorkload \
-         PauseRollout PauseTask RestartTask CreateMigration CreateMigrationGroup \
-         PreflightMigration CancelMigration CreateCheckpoint DeleteCheckpoint RestoreCheckpoint \
-         ExportCheckpoint DeleteVolume AttachVolume MoveVolume FailoverVolumes ExportVolume \
-         PutSecret RevealSecret DeleteSecret PutConfig RevealConfig DeleteConfig Exec Attach \
-         Forward Signal CopyOut CopyIn",
+        "Apply PutWorkload DeleteWorkload ScaleWorkload RestartWorkload UndoWorkload PauseRollout \
+         PauseTask RestartTask CreateMigration CreateMigrationGroup PreflightMigration \
+         CancelMigration CreateCheckpoint DeleteCheckpoint RestoreCheckpoint ExportCheckpoint \
+         DeleteVolume AttachVolume MoveVolume FailoverVolumes ExportVolume PutSecret RevealSecret \
+         DeleteSecret PutConfig RevealConfig DeleteConfig Exec Attach Forward Signal CopyOut \
+         CopyIn",
     ),
     (
         Right::Cluster(Operator),
         "PutNamespace DeleteNamespace PutBackupSchedule DeleteBackupSchedule PullImage PushImage \
-         SearchImages TagImage ExportImage ImportImage DeleteImage Commit CordonNode UncordonNode \
-         DrainNode TaintNode ConfigureBalancer Rebalance PauseMaintenance CancelMaintenance",
+         SearchImages TagImage ExportImage ImportImage DeleteImage CommitImage CordonNode \
+         UncordonNode DrainNode TaintNode ConfigureBalancer Rebalance PauseMaintenance \
+         CancelMaintenance",
     ),
     // An imported checkpoint or volume is parsed by CRIU or the kernel as root. A registry's
     // settings decide where its password is sent.
@@ -76,10 +77,10 @@ const TABLE: &[(Right, &str)] = &[
         Right::Cluster(Admin),
         "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode \
          MarkNodeOff PutIpPool DeleteIpPool BootstrapCluster AddScheduler RemoveScheduler \
-         CreateBackup RestoreCluster RecoverCluster ResumeCluster StartMaintenance \
-         ResumeMaintenance GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken \
-         DeleteToken ExportAuditLog CreateJoinToken GetJoinTokens DeleteJoinToken ApproveNode \
-         RevokeNode GetClusterKey RotateClusterKey",
+         BackupCluster RestoreCluster RecoverCluster ResumeCluster StartMaintenance \
+         ResumeMaintenance GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken \
+         ExportAuditLog CreateJoinToken ListJoinTokens DeleteJoinToken ApproveNode RevokeNode \
+         GetClusterKey RotateClusterKey",
     ),
 ];
 

@@ -361,7 +361,7 @@ impl Api {
             (Checked::Workload(workload), Reply::Workload { change, warnings }) => {
                 let previous =
                     before.workload(&workload.name).filter(|_| change == WorkloadChange::Updated);
-                Applied::Workload(wire::ApplyWorkloadResponse {
+                Applied::Workload(wire::PutWorkloadResponse {
                     workload: Some(self.written(state, &workload.name)?),
                     change: render_change(change),
                     previous: previous.map(|old| dray_api::spec::write(old.spec.clone())),

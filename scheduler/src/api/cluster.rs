@@ -18,7 +18,7 @@ use crate::cluster::RpcResult;
 use crate::cluster::trust::rotation_blocker;
 
 impl ClusterService for Api {
-    type CreateBackupStream = ResponseStream<wire::Chunk>;
+    type BackupClusterStream = ResponseStream<wire::Chunk>;
 
     /// Works without a leader, which is when users need the status most.
     async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> RpcResult<wire::Cluster> {
@@ -81,10 +81,10 @@ impl ClusterService for Api {
         Ok(Response::new(self.remove(request.into_inner()).await?))
     }
 
-    async fn create_backup(
+    async fn backup_cluster(
         &self,
-        _: Request<wire::CreateBackupRequest>,
-    ) -> RpcResult<Self::CreateBackupStream> {
+        _: Request<wire::BackupClusterRequest>,
+    ) -> RpcResult<Self::BackupClusterStream> {
         Ok(Response::new(self.back_up().await?))
     }
 

@@ -38,7 +38,7 @@ impl ContainerService for Api {
     type ForwardStream = ResponseStream<wire::ForwardResponse>;
     type AttachStream = ResponseStream<wire::AttachResponse>;
     type CopyOutStream = ResponseStream<wire::CopyOutResponse>;
-    type DiffStream = ResponseStream<wire::DiffResponse>;
+    type ListFileChangesStream = ResponseStream<wire::ListFileChangesResponse>;
 
     async fn logs(&self, request: Request<wire::LogsRequest>) -> RpcResult<Self::LogsStream> {
         self.stream_logs(request.into_inner()).await
@@ -150,13 +150,16 @@ impl ContainerService for Api {
         agent.unwrap_response(agent.containers().signal(request).await).map(Response::new)
     }
 
-    async fn top(&self, request: Request<wire::TopRequest>) -> RpcResult<wire::TopResponse> {
+    async fn list_processes(
+        &self,
+        request: Request<wire::ListProcessesRequest>,
+    ) -> RpcResult<wire::ListProcessesResponse> {
         let task = &request.get_ref().task;
         let may_see_secrets = self.has_role(Role::Operator, namespace::of(task));
         let agent = self.share_connection_to_task(task).await?;
 
         let mut response =
-            agent.unwrap_response(agent.containers().top(request.into_inner()).await)?;
+            agent.unwrap_response(agent.containers().list_processes(request.into_inner()).await)?;
         if !may_see_secrets {
             for process in &mut response.items {
                 process.command.clone_from(&process.program);
@@ -165,7 +168,10 @@ impl ContainerService for Api {
         Ok(Response::new(response))
     }
 
-    async fn stats(&self, request: Request<wire::StatsRequest>) -> RpcResult<wire::StatsResponse> {
+    async fn list_container_stats(
+        &self,
+        request: Request<wire::ListContainerStatsRequest>,
+    ) -> RpcResult<wire::ListContainerStatsResponse> {
         let names = &request.get_ref().names;
         let visible = self.namespaces();
         if names.len() > DOCUMENTS_MAX {
@@ -180,7 +186,7 @@ impl ContainerService for Api {
         let mut responses = stream::iter(by_node)
             .map(|tasks| self.stats_of_node(tasks))
             .buffer_unordered(STATS_NODES_MAX);
-        let mut all = wire::StatsResponse::default();
+        let mut all = wire::ListContainerStatsResponse::default();
 
         while let Some(response) = responses.next().await {
             match response {
@@ -193,12 +199,18 @@ impl ContainerService for Api {
         Ok(Response::new(all))
     }
 
-    async fn diff(&self, request: Request<wire::DiffRequest>) -> RpcResult<Self::DiffStream> {
+    async fn list_file_changes(
+        &self,
+        request: Request<wire::ListFileChangesRequest>,
+    ) -> RpcResult<Self::ListFileChangesStream> {
         let agent = self.connect_to_task(&request.get_ref().task).await?;
-        agent.relay(agent.containers().diff(request.into_inner()).await)
+        agent.relay(agent.containers().list_file_changes(request.into_inner()).await)
     }
 
-    async fn commit(&self, request: Request<wire::CommitRequest>) -> RpcResult<wire::Image> {
+    async fn commit_image(
+        &self,
+        request: Request<wire::CommitImageRequest>,
+    ) -> RpcResult<wire::Image> {
         let request = request.into_inner();
         let task = &request.task;
         let reference = request.reference.clone();
@@ -209,19 +221,22 @@ impl ContainerService for Api {
         }
 
         let agent = self.connect_audited(task, "Commit", format!("to image {reference}")).await?;
-        let image = agent.unwrap_response(agent.containers().commit(request).await)?;
+        let image = agent.unwrap_response(agent.containers().commit_image(request).await)?;
         self.announce_as(&reference, agent.node, image, None).await.map(Response::new)
     }
 }
 
 impl Api {
     /// Fetches statistics for the named tasks, which must all run on one node.
-    async fn stats_of_node(&self, names: Vec<String>) -> Result<wire::StatsResponse, Status> {
+    async fn stats_of_node(
+        &self,
+        names: Vec<String>,
+    ) -> Result<wire::ListContainerStatsResponse, Status> {
         let agent =
             self.share_connection_to_task(names.first().ok_or_else(|| missing("names"))?).await?;
         let response = tokio::time::timeout(
             STATS_TIMEOUT,
-            agent.containers().stats(wire::StatsRequest { names }),
+            agent.containers().list_container_stats(wire::ListContainerStatsRequest { names }),
         )
         .await;
 

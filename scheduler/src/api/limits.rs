@@ -6,7 +6,7 @@ use axum::body::to_bytes;
 use axum::extract::Request;
 use axum::response::Response;
 use dray_api::size::nested_messages;
-use dray_proto::v1::{ApplyRequest, ApplyWorkloadRequest};
+use dray_proto::v1::{ApplyRequest, PutWorkloadRequest};
 use tonic::Status;
 
 use super::REQUEST_BYTES_MAX;
@@ -28,7 +28,7 @@ pub async fn check_request(request: Request) -> Result<Request, Response> {
     let count = match request.uri().path() {
         _ if request.extensions().get::<Arc<Caller>>().is_none() => return Ok(request),
         "/dray.v1.ApplyService/Apply" => nested_messages::<ApplyRequest>,
-        "/dray.v1.WorkloadService/ApplyWorkload" => nested_messages::<ApplyWorkloadRequest>,
+        "/dray.v1.WorkloadService/PutWorkload" => nested_messages::<PutWorkloadRequest>,
         _ => return Ok(request),
     };
 

@@ -88,15 +88,15 @@ impl TrustService for Api {
         Ok(Response::new(wire::CreateJoinTokenResponse { token: Some(shown), text }))
     }
 
-    async fn get_join_tokens(
+    async fn list_join_tokens(
         &self,
-        _: Request<wire::GetJoinTokensRequest>,
-    ) -> RpcResult<wire::GetJoinTokensResponse> {
+        _: Request<wire::ListJoinTokensRequest>,
+    ) -> RpcResult<wire::ListJoinTokensResponse> {
         let state = self.snapshot().await?;
         let now_ms = self.cluster.now_ms();
         let valid = state.trust().tokens.iter().filter(|(_, token)| token.expires_ms > now_ms);
         let tokens = valid.map(|(id, token)| render_token(id, token)).collect();
-        Ok(Response::new(wire::GetJoinTokensResponse { tokens }))
+        Ok(Response::new(wire::ListJoinTokensResponse { tokens }))
     }
 
     async fn delete_join_token(

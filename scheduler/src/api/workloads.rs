@@ -46,12 +46,11 @@ impl WorkloadService for Api {
         self.wait(&name, READY, timeout, |workload, _| release(workload, revision)).await
     }
 
-    async fn apply_workload(
+    async fn put_workload(
         &self,
-        request: Request<wire::ApplyWorkloadRequest>,
-    ) -> RpcResult<wire::ApplyWorkloadResponse> {
-        let wire::ApplyWorkloadRequest { workload, request_id, validate_only } =
-            request.into_inner();
+        request: Request<wire::PutWorkloadRequest>,
+    ) -> RpcResult<wire::PutWorkloadResponse> {
+        let wire::PutWorkloadRequest { workload, request_id, validate_only } = request.into_inner();
         let definition = Definition::Workload(required(workload, "workload")?);
         let options = ApplyOptions {
             write: WriteOptions { request_id, validate_only },

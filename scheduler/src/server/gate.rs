@@ -49,7 +49,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const CATCH_UPS_MAX: usize = 16;
 const REJECTIONS_PER_MINUTE: usize = 10;
 /// The calls that hold a thread or a process on a node. They count as heavy.
-const FILE_CALLS: [&str; 5] = ["CopyIn", "CopyOut", "Diff", "ExportCheckpoint", "ExportVolume"];
+const FILE_CALLS: [&str; 5] =
+    ["CopyIn", "CopyOut", "ListFileChanges", "ExportCheckpoint", "ExportVolume"];
 /// So does a call with a larger request than this.
 const LARGE_REQUEST_BYTES: usize = 64 << 10;
 /// Room for gRPC's framing.

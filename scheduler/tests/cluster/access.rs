@@ -44,7 +44,7 @@ async fn user_api_rejects_non_users() {
     let leader = lab.leader().await;
     for holder in ["dray://node/node-1", "dray://scheduler/2"] {
         let mut client = WorkloadServiceClient::new(lab.channel_as(holder, leader));
-        let refused = client.apply_workload(workload("redis", 1)).await.unwrap_err();
+        let refused = client.put_workload(workload("redis", 1)).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
     }
 
@@ -101,7 +101,7 @@ async fn unix_socket_needs_no_certificate() {
 
     let channel =
         Endpoint::from_shared(format!("unix:{}", path.display())).unwrap().connect().await.unwrap();
-    WorkloadServiceClient::new(channel.clone()).apply_workload(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(channel.clone()).put_workload(workload("redis", 1)).await.unwrap();
 
     let mut raft = RaftServiceClient::new(channel);
     assert_eq!(
@@ -156,7 +156,7 @@ async fn watch_resumes_after_failover() {
     let mut lab = TestCluster::start();
     let leader = lab.leader().await;
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
-    client.apply_workload(workload("a", 1)).await.unwrap();
+    client.put_workload(workload("a", 1)).await.unwrap();
 
     let mut watch =
         client.watch_workloads(wire::WatchWorkloadsRequest::default()).await.unwrap().into_inner();
@@ -168,11 +168,11 @@ async fn watch_resumes_after_failover() {
         }
     }
 
-    client.apply_workload(workload("b", 1)).await.unwrap();
+    client.put_workload(workload("b", 1)).await.unwrap();
     lab.kill(leader);
     let follower = lab.leader().await;
     let mut client = WorkloadServiceClient::new(lab.admin(follower));
-    client.apply_workload(workload("c", 1)).await.unwrap();
+    client.put_workload(workload("c", 1)).await.unwrap();
 
     let request = wire::WatchWorkloadsRequest { after_index: index, ..Default::default() };
     let mut watch = client.watch_workloads(request).await.unwrap().into_inner();
@@ -196,7 +196,7 @@ async fn graceful_shutdown_transfers_leadership() {
 
     let started = std::time::Instant::now();
     WorkloadServiceClient::new(lab.admin(follower))
-        .apply_workload(workload("redis", 1))
+        .put_workload(workload("redis", 1))
         .await
         .unwrap();
 
@@ -230,7 +230,7 @@ async fn audit_events_survive_full_restart() {
         lab.put_user(user, &["operator"]).await;
         let channel = lab.channel_as(&format!("dray://user/{user}"), follower);
         WorkloadServiceClient::new(channel)
-            .apply_workload(workload("redis", replicas))
+            .put_workload(workload("redis", replicas))
             .await
             .unwrap();
     }

@@ -50,7 +50,7 @@ async fn lists_are_paged_and_filtered() {
     let (_lab, admin) = TestCluster::start_single().await;
     let mut client = WorkloadServiceClient::new(admin.clone());
     for (name, tier) in [("a", "web"), ("b", "db"), ("c", "web"), ("d", "db"), ("e", "web")] {
-        client.apply_workload(labeled(name, "tier", tier)).await.unwrap();
+        client.put_workload(labeled(name, "tier", tier)).await.unwrap();
     }
 
     let page = async |filter: &str, token: &str| {
@@ -159,7 +159,7 @@ async fn manifests_are_applied_as_one_change() {
         responses.map_ok(change).try_collect::<Vec<_>>().await
     };
 
-    WorkloadServiceClient::new(admin.clone()).apply_workload(workload("db", 0)).await.unwrap();
+    WorkloadServiceClient::new(admin.clone()).put_workload(workload("db", 0)).await.unwrap();
     // Validation refuses the first request, the state machine the second, and the parser the third.
     for (request, why, field, line) in [
         (
@@ -206,14 +206,14 @@ async fn wait_ends_with_a_verdict() {
     };
     assert_eq!(reason(wait("", 0, 100).await), Reason::NotFound);
     // Without nodes, the task stays pending.
-    client.apply_workload(workload("web", 1)).await.unwrap();
+    client.put_workload(workload("web", 1)).await.unwrap();
     assert_eq!(reason(wait("", 0, 100).await), Reason::WaitTimeout);
     assert_eq!(reason(wait("Deleted", 0, 100).await), Reason::WaitTimeout);
     assert_eq!(invalid_field(wait("Happy", 0, 100).await), "condition");
 
     let (ready, ()) = tokio::join!(wait("ready", 0, 30_000), async {
         sleep(Duration::from_millis(100)).await;
-        client.apply_workload(workload("web", 0)).await.unwrap();
+        client.put_workload(workload("web", 0)).await.unwrap();
     });
     assert!(ready.unwrap().get_ref().condition("Ready").unwrap().status);
 
@@ -247,7 +247,7 @@ async fn stalled_watcher_blocks_no_write_and_catches_up() {
         .into_inner();
     let mut client = WorkloadServiceClient::new(admin);
     for n in 1..=WRITES {
-        let write = client.apply_workload(labeled("web", "n", &n.to_string()));
+        let write = client.put_workload(labeled("web", "n", &n.to_string()));
         timeout(TEST_TIMEOUT, write).await.unwrap().unwrap();
     }
 
@@ -288,12 +288,12 @@ async fn small_requests_with_huge_effects_are_refused() {
     assert_eq!(invalid_field(apply(deferring).await), "deferred_workloads");
 
     for validate_only in [false, true] {
-        let long_id = wire::ApplyWorkloadRequest {
+        let long_id = wire::PutWorkloadRequest {
             request_id: "r".repeat(129),
             validate_only,
             ..workload("a", 0)
         };
-        let refused = WorkloadServiceClient::new(admin.clone()).apply_workload(long_id).await;
+        let refused = WorkloadServiceClient::new(admin.clone()).put_workload(long_id).await;
         assert_eq!(invalid_field(refused), "request_id");
     }
 
@@ -319,7 +319,7 @@ async fn concurrent_clients_read_their_writes_from_other_schedulers() {
 
         for version in 0..10 {
             let value = version.to_string();
-            let applied = writer.apply_workload(labeled(&name, "version", &value)).await.unwrap();
+            let applied = writer.put_workload(labeled(&name, "version", &value)).await.unwrap();
             let change = if version == 0 { wire::Change::Created } else { wire::Change::Updated };
             assert_eq!(applied.get_ref().change(), change);
 
@@ -339,6 +339,6 @@ async fn container_that_no_node_checks_gets_a_warning() {
     let _agent = FakeAgent::attach_with(&lab, hello).await;
 
     let mut client = WorkloadServiceClient::new(lab.admin(lab.leader().await));
-    let warnings = client.apply_workload(workload("web", 0)).await.unwrap().into_inner().warnings;
+    let warnings = client.put_workload(workload("web", 0)).await.unwrap().into_inner().warnings;
     assert!(warnings.iter().any(|warning| warning.contains("wasn't checked")), "{warnings:?}");
 }

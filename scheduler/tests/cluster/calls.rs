@@ -93,7 +93,7 @@ async fn with_running_task() -> (TestCluster, Channel) {
 async fn workload_is_scaled_restarted_and_rolled_back() {
     let (_lab, admin) = TestCluster::start_single().await;
     let mut client = WorkloadServiceClient::new(admin.clone());
-    client.apply_workload(workload("web", 0)).await.unwrap();
+    client.put_workload(workload("web", 0)).await.unwrap();
     check_reads::<wire::Workload>(&admin, "web").await;
 
     let created = Selection::filter("object=workload/web,reason=Created,level=info");
@@ -327,7 +327,7 @@ async fn namespace_holds_workloads_until_it_is_deleted() {
     let (_lab, admin) = TestCluster::start_single().await;
     let mut client = NamespaceServiceClient::new(admin.clone());
     let mut workloads = WorkloadServiceClient::new(admin.clone());
-    assert_eq!(reason(workloads.apply_workload(workload("web.shop", 0)).await), Reason::NotFound);
+    assert_eq!(reason(workloads.put_workload(workload("web.shop", 0)).await), Reason::NotFound);
     let spec = message!(NamespaceSpec { quota: message!(Quota { disk: "1Gi" }) });
     let namespace = wire::Namespace { spec: Some(spec), ..wire::Namespace::named("shop") };
     let stored =
@@ -336,7 +336,7 @@ async fn namespace_holds_workloads_until_it_is_deleted() {
     check_reads::<wire::Namespace>(&admin, "shop").await;
 
     for name in ["web", "web.shop"] {
-        workloads.apply_workload(workload(name, 0)).await.unwrap();
+        workloads.put_workload(workload(name, 0)).await.unwrap();
     }
     assert_eq!(
         get::<wire::Namespace>(admin.clone(), "shop").await.unwrap().status.unwrap().workloads,
@@ -428,7 +428,7 @@ async fn host_says_that_the_ingress_is_not_enabled() {
     let mut request = workload("web", 0);
     let spec = request.workload.as_mut().and_then(|workload| workload.spec.as_mut()).unwrap();
     spec.ingress.push(message!(IngressRoute { host: "shop.example.com", port: 80 }));
-    WorkloadServiceClient::new(admin.clone()).apply_workload(request).await.unwrap();
+    WorkloadServiceClient::new(admin.clone()).put_workload(request).await.unwrap();
     check_reads::<wire::Ingress>(&admin, "shop.example.com").await;
 
     let wait = message!(WaitIngressRequest { name: "shop.example.com", timeout: millis(50) });

@@ -10,7 +10,7 @@ type Tests = &'static [(&'static str, &'static str)];
 
 /// The tests in this directory.
 const CLUSTER: Tests = &[
-    ("api::manifests_are_applied_as_one_change", "Apply ApplyWorkload"),
+    ("api::manifests_are_applied_as_one_change", "Apply PutWorkload"),
     ("api::stale_etags_are_refused", "LabelNode PutSecret DeleteSecret"),
     ("api::wait_ends_with_a_verdict", "WaitWorkload DeleteWorkload"),
     (
@@ -63,7 +63,7 @@ const CLUSTER: Tests = &[
         "GetWorkload ListWorkloads WatchWorkloads ScaleWorkload RestartWorkload UndoWorkload \
          GetEvent ListEvents WatchEvents",
     ),
-    ("disasters::backup_is_restored_only_where_that_is_safe", "CreateBackup RestoreCluster"),
+    ("disasters::backup_is_restored_only_where_that_is_safe", "BackupCluster RestoreCluster"),
     ("disasters::survivor_recovers_and_shuts_out_the_old_voters", "RecoverCluster"),
     ("membership::unsafe_changes_are_refused", "AddScheduler RemoveScheduler"),
     ("migrations::preflight_combines_scheduler_and_source_findings", "PreflightMigration"),
@@ -79,7 +79,7 @@ const CLUSTER: Tests = &[
     ("relays::imported_image_is_listed_immediately", "ImportImage DeleteImage"),
     ("relays::logs_stream_closes_when_client_disconnects", "Logs"),
     ("secrets::values_are_encrypted_at_rest_and_denied_to_idle_nodes", "RevealSecret"),
-    ("trust::join_token_admits_one_machine", "CreateJoinToken GetJoinTokens DeleteJoinToken"),
+    ("trust::join_token_admits_one_machine", "CreateJoinToken ListJoinTokens DeleteJoinToken"),
     ("trust::node_is_limited_approved_and_revoked", "ApproveNode RevokeNode"),
     ("trust::rotation_shuts_out_the_old_key_and_keeps_secrets", "GetClusterKey RotateClusterKey"),
     ("users::only_a_renewable_token_is_renewed", "RenewToken"),
@@ -104,10 +104,13 @@ const END_TO_END: Tests = &[
         "TagImage InspectImage ExportImage SearchImages",
     ),
     ("registries::pull_and_push_fail_over_to_another_node", "PullImage PushImage"),
-    ("task_commands::attach_and_unread_input_survive_migration", "Attach Diff"),
-    ("task_commands::cp_stays_in_container_and_commit_omits_secrets", "CopyIn CopyOut Commit"),
+    ("task_commands::attach_and_unread_input_survive_migration", "Attach ListFileChanges"),
+    ("task_commands::cp_stays_in_container_and_commit_omits_secrets", "CopyIn CopyOut CommitImage"),
     ("task_commands::one_task_is_signaled_and_restarted", "Signal RestartTask"),
-    ("task_commands::paused_task_stays_frozen_until_unpaused_or_stopped", "PauseTask Top Stats"),
+    (
+        "task_commands::paused_task_stays_frozen_until_unpaused_or_stopped",
+        "PauseTask ListProcesses ListContainerStats",
+    ),
     (
         "volume_groups::group_is_exported_drained_and_attached_atomically",
         "ExportVolume AttachVolume",

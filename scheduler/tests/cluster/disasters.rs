@@ -15,8 +15,9 @@ use crate::lab::{TestCluster, assert_refused, until, workload_names};
 use crate::operator_errors::{apply, wipe};
 
 async fn back_up(lab: &TestCluster, id: u64) -> Vec<u8> {
-    let chunks =
-        ClusterServiceClient::new(lab.admin(id)).create_backup(wire::CreateBackupRequest {}).await;
+    let chunks = ClusterServiceClient::new(lab.admin(id))
+        .backup_cluster(wire::BackupClusterRequest {})
+        .await;
     chunks.unwrap().into_inner().map_ok(|chunk| chunk.data.to_vec()).try_concat().await.unwrap()
 }
 

@@ -119,7 +119,7 @@ async fn subscription_tracks_address_through_task_lifecycle() {
     follower.until(task, None).await;
 
     let mut workloads = WorkloadServiceClient::new(lab.admin(lab.leader().await));
-    workloads.apply_workload(workload("redis", 1)).await.unwrap();
+    workloads.put_workload(workload("redis", 1)).await.unwrap();
     follower.until(task, Some(underlay(1))).await;
 
     drop(agent);

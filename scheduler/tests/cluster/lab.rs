@@ -392,7 +392,7 @@ pub(crate) async fn until<T, F: Future<Output = Option<T>>>(
 }
 
 /// Builds an apply request for a minimal Redis workload.
-pub(crate) fn workload(name: &str, replicas: u32) -> wire::ApplyWorkloadRequest {
+pub(crate) fn workload(name: &str, replicas: u32) -> wire::PutWorkloadRequest {
     let container =
         wire::Container { name: "main".into(), image: "redis:7".into(), ..Default::default() };
     let template = wire::Template { containers: vec![container], ..Default::default() };
@@ -402,11 +402,11 @@ pub(crate) fn workload(name: &str, replicas: u32) -> wire::ApplyWorkloadRequest 
         ..Default::default()
     };
     let workload = wire::Workload { spec: Some(spec), ..wire::Workload::named(name) };
-    wire::ApplyWorkloadRequest { workload: Some(workload), ..Default::default() }
+    wire::PutWorkloadRequest { workload: Some(workload), ..Default::default() }
 }
 
 /// Like [`workload`], without tasks and with one label.
-pub(crate) fn labeled(name: &str, key: &str, value: &str) -> wire::ApplyWorkloadRequest {
+pub(crate) fn labeled(name: &str, key: &str, value: &str) -> wire::PutWorkloadRequest {
     let mut request = workload(name, 0);
     request.workload.as_mut().unwrap().metadata_mut().labels.insert(key.into(), value.into());
     request

@@ -165,7 +165,7 @@ async fn large_catalog_is_sent_in_parts() {
         spec.template.as_mut().unwrap().containers[0].ports = (1..=1024)
             .map(|port| wire::Port { port, name: format!("p{port:062}"), ..Default::default() })
             .collect();
-        WorkloadServiceClient::new(admin.clone()).apply_workload(request).await.unwrap();
+        WorkloadServiceClient::new(admin.clone()).put_workload(request).await.unwrap();
     }
 
     assert_eq!(catalog(&lab, 1).await.len(), WORKLOADS);

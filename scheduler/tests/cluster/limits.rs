@@ -58,7 +58,7 @@ async fn node_reports_cannot_bloat_state() {
     let lab = TestCluster::start();
     let admin = lab.admin(lab.leader().await);
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
-    WorkloadServiceClient::new(admin.clone()).apply_workload(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(admin.clone()).put_workload(workload("redis", 1)).await.unwrap();
     agent.heartbeat(1).await.unwrap();
     agent.until(|assignment| !assignment.tasks.is_empty()).await;
 

@@ -35,15 +35,15 @@ async fn write_via_follower_survives_leader_crash() {
     let mut lab = TestCluster::start();
     let follower = lab.follower().await;
     let mut client = WorkloadServiceClient::new(lab.admin(follower));
-    let applied = client.apply_workload(workload("redis", 2)).await.unwrap().into_inner();
+    let applied = client.put_workload(workload("redis", 2)).await.unwrap().into_inner();
     assert_eq!(applied.change(), wire::Change::Created);
-    let again = client.apply_workload(workload("redis", 2)).await.unwrap().into_inner();
+    let again = client.put_workload(workload("redis", 2)).await.unwrap().into_inner();
     assert_eq!(again.change(), wire::Change::Unchanged);
 
     let leader = lab.leader().await;
     lab.kill(leader);
     let started = std::time::Instant::now();
-    client.apply_workload(workload("nginx", 1)).await.unwrap();
+    client.put_workload(workload("nginx", 1)).await.unwrap();
     println!("next write succeeded {:?} after the leader was killed", started.elapsed());
     assert_eq!(workload_names(lab.admin(follower)).await, ["nginx", "redis"]);
     lab.run(leader);
@@ -59,7 +59,7 @@ async fn acknowledged_writes_survive_full_crash() {
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
     let mut expected = Vec::new();
     for n in 0..20 {
-        client.apply_workload(workload(&format!("w{n:02}"), 1)).await.unwrap();
+        client.put_workload(workload(&format!("w{n:02}"), 1)).await.unwrap();
         expected.push(format!("w{n:02}"));
     }
 
@@ -80,12 +80,12 @@ async fn invalid_and_dry_run_requests_change_nothing() {
     let lab = TestCluster::start();
     let leader = lab.leader().await;
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
-    let refused = client.apply_workload(workload("redis", 1_000_000)).await.unwrap_err();
+    let refused = client.put_workload(workload("redis", 1_000_000)).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert_eq!(violations(&refused)[0].field, "spec.replicas");
 
-    let dry_run = wire::ApplyWorkloadRequest { validate_only: true, ..workload("redis", 1) };
-    let dry_run = client.apply_workload(dry_run).await.unwrap().into_inner();
+    let dry_run = wire::PutWorkloadRequest { validate_only: true, ..workload("redis", 1) };
+    let dry_run = client.put_workload(dry_run).await.unwrap().into_inner();
     assert_eq!(dry_run.change(), wire::Change::Created);
     let unknown = get::<wire::Workload>(lab.admin(leader), "redis").await.unwrap_err();
     assert_eq!((unknown.code(), Reason::of(&unknown)), (Code::NotFound, Some(Reason::NotFound)));

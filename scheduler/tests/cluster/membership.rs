@@ -17,7 +17,7 @@ use crate::lab::{
 use crate::operator_errors::copy;
 
 async fn apply(lab: &TestCluster, through: u64, name: &str) {
-    WorkloadServiceClient::new(lab.admin(through)).apply_workload(workload(name, 0)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(through)).put_workload(workload(name, 0)).await.unwrap();
 }
 
 #[track_caller]

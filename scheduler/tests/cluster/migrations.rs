@@ -39,10 +39,7 @@ async fn with_source(
     let mut source = FakeAgent::attach_with(&lab, able(source)).await;
 
     let leader = lab.leader().await;
-    WorkloadServiceClient::new(lab.admin(leader))
-        .apply_workload(workload("redis", 1))
-        .await
-        .unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).put_workload(workload("redis", 1)).await.unwrap();
 
     // A node without a heartbeat for 400 ms gets no tasks.
     source.heartbeat(0).await.unwrap();

@@ -28,7 +28,7 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 
 pub(crate) async fn apply(lab: &TestCluster, name: &str) {
     WorkloadServiceClient::new(lab.admin(lab.leader().await))
-        .apply_workload(workload(name, 0))
+        .put_workload(workload(name, 0))
         .await
         .unwrap();
 }
@@ -62,7 +62,7 @@ async fn wiped_scheduler_cannot_vote() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(lab.status(1).await.schedulers.iter().all(|one| !one.leader));
     let refused = WorkloadServiceClient::new(lab.admin(2))
-        .apply_workload(workload("other", 0))
+        .put_workload(workload("other", 0))
         .await
         .unwrap_err();
     assert_eq!(Reason::of(&refused), Some(Reason::NotBootstrapped));
@@ -91,7 +91,7 @@ async fn follower_with_stale_disk_is_quarantined() {
         // The follower responds only once it has the entry, and by then it has acknowledged the
         // previous one.
         WorkloadServiceClient::new(lab.admin(follower))
-            .apply_workload(workload(name, 0))
+            .put_workload(workload(name, 0))
             .await
             .unwrap();
     }
@@ -141,7 +141,7 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
     );
 
     let refused = WorkloadServiceClient::new(lab.admin(leader))
-        .apply_workload(workload("a", 0))
+        .put_workload(workload("a", 0))
         .await
         .unwrap_err();
     assert_eq!(Reason::of(&refused), Some(Reason::ClusterOnHold));

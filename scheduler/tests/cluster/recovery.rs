@@ -18,7 +18,7 @@ async fn write_many_entries(channel: Channel) {
         tokio::spawn(async move {
             for n in 0..100 {
                 client
-                    .apply_workload(labeled(&format!("w{writer}"), "n", &n.to_string()))
+                    .put_workload(labeled(&format!("w{writer}"), "n", &n.to_string()))
                     .await
                     .unwrap();
             }
@@ -80,7 +80,7 @@ async fn corrupt_log_is_rejected_with_reason() {
     let leader = lab.leader().await;
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
     for n in 0..5 {
-        client.apply_workload(workload(&format!("w{n}"), 0)).await.unwrap();
+        client.put_workload(workload(&format!("w{n}"), 0)).await.unwrap();
     }
 
     lab.kill(leader);

@@ -358,10 +358,7 @@ async fn with_task() -> (TestCluster, FakePeer, FakeAgent) {
     let peer = FakePeer::default();
     let mut agent = FakeAgent::attach_with(&lab, peer.serve(&lab, "node-1").await).await;
     let leader = lab.leader().await;
-    WorkloadServiceClient::new(lab.admin(leader))
-        .apply_workload(workload("redis", 1))
-        .await
-        .unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).put_workload(workload("redis", 1)).await.unwrap();
 
     // A node without a heartbeat for half a second gets no tasks.
     agent.heartbeat(1).await.unwrap();

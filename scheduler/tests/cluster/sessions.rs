@@ -26,7 +26,7 @@ async fn task_is_scheduled_and_reported_running() {
 
     let follower = lab.follower().await;
     WorkloadServiceClient::new(lab.admin(follower))
-        .apply_workload(workload("redis", 2))
+        .put_workload(workload("redis", 2))
         .await
         .unwrap();
     agent.until(|assignment| assignment.tasks.len() == 2).await;
@@ -51,7 +51,7 @@ async fn lost_node_tasks_are_rescheduled() {
     let mut request = workload("redis", 1);
     request.workload.as_mut().unwrap().spec.as_mut().unwrap().lease =
         dray_proto::time::duration(Duration::from_secs(1));
-    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(request).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).put_workload(request).await.unwrap();
 
     let first = until("the task to be scheduled", || async {
         Some(task(&lab, "redis-0").await.node).filter(|n| !n.is_empty())
@@ -116,10 +116,7 @@ async fn agent_reattaches_after_failover() {
     let mut lab = TestCluster::start();
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     let leader = lab.leader().await;
-    WorkloadServiceClient::new(lab.admin(leader))
-        .apply_workload(workload("redis", 1))
-        .await
-        .unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).put_workload(workload("redis", 1)).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
     agent.report_running().await;
     lab.kill(leader);
@@ -186,13 +183,13 @@ async fn leader_without_quorum_acknowledges_nothing() {
     );
 
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
-    let refused = client.apply_workload(workload("redis", 0)).await.unwrap_err();
+    let refused = client.put_workload(workload("redis", 0)).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     for id in followers.iter() {
         lab.signal(*id, "CONT");
     }
 
-    until("a quorum", || async { client.clone().apply_workload(workload("redis", 0)).await.ok() })
+    until("a quorum", || async { client.clone().put_workload(workload("redis", 0)).await.ok() })
         .await;
 }
 

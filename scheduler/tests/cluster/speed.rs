@@ -61,7 +61,7 @@ async fn commit_latency_and_throughput() {
     let lab = TestCluster::start_for_benchmark();
     let leader = lab.leader().await;
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
-    client.apply_workload(workload("w", 0)).await.unwrap();
+    client.put_workload(workload("w", 0)).await.unwrap();
 
     let [overwriting, growing] = raw_syncs(&lab.data_dir(leader));
     println!("raw 512 byte write + fdatasync, overwriting: {overwriting}");
@@ -130,7 +130,7 @@ async fn scheduling_throughput() {
         let name = format!("w{replicas}");
         let before = placed(lab.admin(leader)).await.unwrap();
         WorkloadServiceClient::new(lab.admin(leader))
-            .apply_workload(workload(&name, replicas))
+            .put_workload(workload(&name, replicas))
             .await
             .unwrap();
 
@@ -152,7 +152,7 @@ async fn failover_time() {
     let mut lab = TestCluster::start_for_benchmark();
     let _agent = large_node(&lab, "node-1").await;
     let leader = lab.leader().await;
-    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("w", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).put_workload(workload("w", 1)).await.unwrap();
 
     let mut took = Vec::new();
     for replicas in 2..22 {

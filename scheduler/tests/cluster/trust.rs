@@ -117,7 +117,7 @@ async fn join_token_admits_one_machine() {
 
     let listed = trust(&lab)
         .await
-        .get_join_tokens(wire::GetJoinTokensRequest {})
+        .list_join_tokens(wire::ListJoinTokensRequest {})
         .await
         .unwrap()
         .into_inner();

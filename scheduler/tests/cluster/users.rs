@@ -180,7 +180,7 @@ async fn no_call_reaches_into_another_namespace() {
             port: Some(80),
             ..Default::default()
         });
-        WorkloadServiceClient::new(admin.clone()).apply_workload(request).await.unwrap();
+        WorkloadServiceClient::new(admin.clone()).put_workload(request).await.unwrap();
     }
 
     let ann = user_with(&lab, "ann", &["operator:shop"], 1).await;
@@ -210,7 +210,7 @@ async fn no_call_reaches_into_another_namespace() {
         !events.is_empty() && events.iter().all(|event| event.object.ends_with("shop")),
         "{events:?}"
     );
-    WorkloadServiceClient::new(ann.clone()).apply_workload(workload("web.shop", 0)).await.unwrap();
+    WorkloadServiceClient::new(ann.clone()).put_workload(workload("web.shop", 0)).await.unwrap();
 
     let bob = user_with(&lab, "bob", &["operator"], 1).await;
     let admin_role =
@@ -238,7 +238,7 @@ async fn revocation_ends_open_calls() {
     let admin = lab.admin(lab.leader().await);
     let follower = lab.follower().await;
     let mut users = UserServiceClient::new(admin.clone());
-    WorkloadServiceClient::new(admin.clone()).apply_workload(workload("db", 1)).await.unwrap();
+    WorkloadServiceClient::new(admin.clone()).put_workload(workload("db", 1)).await.unwrap();
 
     let kept = lab.put_user("ann", &["admin"]).await;
     let revoked = lab.put_user("ann", &["admin"]).await;
@@ -280,7 +280,7 @@ async fn revocation_ends_open_calls() {
         .await
         .unwrap();
 
-    let write = WorkloadServiceClient::new(by_token).apply_workload(workload("late", 0)).await;
+    let write = WorkloadServiceClient::new(by_token).put_workload(workload("late", 0)).await;
     assert_eq!(write.unwrap_err().code(), Code::Unauthenticated);
     lab.put_user("bob", &["metrics"]).await;
     users
@@ -324,7 +324,7 @@ async fn scheduler_that_missed_a_revocation_accepts_no_write() {
     // A scheduler persists that an entry is committed along with a later entry.
     let mut workloads = WorkloadServiceClient::new(ann.clone());
     for name in ["db", "later"] {
-        workloads.apply_workload(workload(name, 0)).await.unwrap();
+        workloads.put_workload(workload(name, 0)).await.unwrap();
     }
 
     lab.kill(lagging);
@@ -346,7 +346,7 @@ async fn scheduler_that_missed_a_revocation_accepts_no_write() {
 
     let request = wire::CreateTokenRequest { name: "admin".into(), ..Default::default() };
     // This update passes no read barrier.
-    let update = workloads.apply_workload(workload("db", 1));
+    let update = workloads.put_workload(workload("db", 1));
     let (created, updated, ()) = tokio::join!(users.create_token(request), update, async {
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
         others.iter().for_each(|id| lab.signal(*id, "CONT"));

@@ -9,7 +9,7 @@ use dray_pki::authority::ClusterKey;
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 use dray_proto::v1::restore_cluster_request::Message;
-use dray_proto::v1::{CreateBackupRequest, RestoreClusterRequest, RestoreClusterStart};
+use dray_proto::v1::{BackupClusterRequest, RestoreClusterRequest, RestoreClusterStart};
 use futures::stream::BoxStream;
 use tokio_stream::StreamExt as _;
 
@@ -47,7 +47,7 @@ pub(super) async fn create(
 ) -> anyhow::Result<ExitCode> {
     let (best, status) = cluster_status::best_status(client).await?;
     let open = async |channel| {
-        ClusterServiceClient::new(channel).create_backup(CreateBackupRequest {}).await
+        ClusterServiceClient::new(channel).backup_cluster(BackupClusterRequest {}).await
     };
     let chunks =
         best.as_ref().unwrap_or(client).call_with(RetryPolicy::FailFast, None, open).await?;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use dray_client::{Client, RetryPolicy};
 use dray_model::namespace::explicit;
-use dray_proto::v1::{CommitRequest, Image, Task, TaskPhase};
+use dray_proto::v1::{CommitImageRequest, Image, Task, TaskPhase};
 
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::output::progress::Spinner;
@@ -88,13 +88,13 @@ async fn commit(
     waiting.set_message(out, format!("task/{task}: archiving changed files"));
 
     let message = args.message.clone().unwrap_or_default();
-    let request = CommitRequest {
+    let request = CommitImageRequest {
         task,
         container,
         reference: args.name.clone(),
         message,
         validate_only: false,
     };
-    let call = async |channel| containers(channel).commit(request.clone()).await;
+    let call = async |channel| containers(channel).commit_image(request.clone()).await;
     Ok(client.call_with(RetryPolicy::FailFast, None, call).await?)
 }

@@ -1,7 +1,7 @@
 //! `task changes`: lists the changes to a container's filesystem.
 
 use dray_client::{Client, RetryPolicy};
-use dray_proto::v1::{DiffRequest, FileChange};
+use dray_proto::v1::{FileChange, ListFileChangesRequest};
 use serde_json::json;
 
 use crate::output::Printer;
@@ -29,8 +29,8 @@ pub(super) struct Args {
 /// Runs `clusterctl task changes`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let wanted = args.container.resolve(client).await?;
-    let request = DiffRequest { task: wanted.task, container: wanted.container };
-    let call = async |channel| containers(channel).diff(request.clone()).await;
+    let request = ListFileChangesRequest { task: wanted.task, container: wanted.container };
+    let call = async |channel| containers(channel).list_file_changes(request.clone()).await;
     let mut changes = client.call_with(RetryPolicy::FailFast, None, call).await?;
 
     let mut items = Vec::new();

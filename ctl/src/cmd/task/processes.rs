@@ -3,7 +3,7 @@
 use dray_api::json::Json;
 use dray_client::Client;
 use dray_proto::time::WireTime;
-use dray_proto::v1::{ContainerProcess, TopRequest};
+use dray_proto::v1::{ContainerProcess, ListProcessesRequest};
 
 use crate::output::Printer;
 use crate::output::text::{bytes, span};
@@ -35,8 +35,10 @@ pub(super) struct Args {
 /// Runs `clusterctl task processes`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let wanted = args.container.resolve(client).await?;
-    let request = TopRequest { task: wanted.task, container: wanted.container };
-    let all = client.call(async |channel| containers(channel).top(request.clone()).await).await?;
+    let request = ListProcessesRequest { task: wanted.task, container: wanted.container };
+    let all = client
+        .call(async |channel| containers(channel).list_processes(request.clone()).await)
+        .await?;
 
     match args.output {
         ReportFormat::Table => Ok(out.table(&COLUMNS, all.items.into_iter().map(row))?),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dray_client::Client;
 use dray_proto::time::WireTime;
-use dray_proto::v1::{ContainerStats, StatsRequest};
+use dray_proto::v1::{ContainerStats, ListContainerStatsRequest};
 use serde::Serialize;
 
 use crate::cmd::ScopeFlag;
@@ -98,12 +98,12 @@ pub(super) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let scope = args.scope.or(namespace);
-    let mut request = StatsRequest::default();
+    let mut request = ListContainerStatsRequest::default();
     for name in &args.names {
         request.names.push(TaskOrWorkload::parse(name)?.name().into());
     }
 
-    let sample = async |channel| containers(channel).stats(request.clone()).await;
+    let sample = async |channel| containers(channel).list_container_stats(request.clone()).await;
     let mut before = client.call(sample).await?;
     loop {
         tokio::time::sleep(STATS_INTERVAL).await;

@@ -12,7 +12,9 @@ use anyhow::{Context as _, Result};
 use dray_archive::{ChangeKind, WritableLayer};
 use dray_image::{CommitOptions, ImageReference};
 use dray_proto::internal::StoredImage;
-use dray_proto::v1::{CommitRequest, DiffRequest, DiffResponse, FileChange};
+use dray_proto::v1::{
+    CommitImageRequest, FileChange, ListFileChangesRequest, ListFileChangesResponse,
+};
 use tonic::Status;
 
 use crate::machine::Machine;
@@ -24,8 +26,8 @@ use crate::storage::images;
 
 pub(super) async fn diff(
     agent: &AgentService,
-    wanted: &DiffRequest,
-) -> Result<Vec<DiffResponse>, Status> {
+    wanted: &ListFileChangesRequest,
+) -> Result<Vec<ListFileChangesResponse>, Status> {
     let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
     let changes = read(agent, &chosen, |_, written| Ok(written.changes()?)).await?;
     let changes = changes.into_iter().map(|(path, change)| {
@@ -34,7 +36,7 @@ pub(super) async fn diff(
             ChangeKind::Changed => FileChange::Changed,
             ChangeKind::Deleted => FileChange::Deleted,
         };
-        DiffResponse { change: kind.into(), path: path.to_string_lossy().into_owned() }
+        ListFileChangesResponse { change: kind.into(), path: path.to_string_lossy().into_owned() }
     });
 
     Ok(changes.collect())
@@ -42,7 +44,7 @@ pub(super) async fn diff(
 
 pub(super) async fn commit(
     agent: &AgentService,
-    request: CommitRequest,
+    request: CommitImageRequest,
 ) -> Result<StoredImage, Status> {
     let chosen = SelectedContainer::find(agent, &request.task, &request.container)?;
     let commit = CommitOptions {

@@ -5,7 +5,10 @@ use std::time::Duration;
 use anyhow::Result;
 use dray_linux::clock::boot_ms;
 use dray_proto::time::{duration, from_ms};
-use dray_proto::v1::{ContainerProcess, ContainerStats, StatsResponse, TopRequest, TopResponse};
+use dray_proto::v1::{
+    ContainerProcess, ContainerStats, ListContainerStatsResponse, ListProcessesRequest,
+    ListProcessesResponse,
+};
 use dray_runtime::ProcessInfo;
 use tonic::Status;
 
@@ -14,14 +17,17 @@ use crate::rpc;
 use crate::serve::AgentService;
 use crate::serve::selected::SelectedContainer;
 
-pub(super) async fn top(agent: &AgentService, wanted: &TopRequest) -> Result<TopResponse, Status> {
+pub(super) async fn top(
+    agent: &AgentService,
+    wanted: &ListProcessesRequest,
+) -> Result<ListProcessesResponse, Status> {
     let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
     chosen.running(agent).await?;
     let listed = agent.machine.blocking(move |machine| {
         let all = machine.cgroups.instance(&chosen.name).processes()?;
         Ok(all.into_iter().map(process).collect())
     });
-    Ok(TopResponse { items: listed.await.map_err(rpc::internal)? })
+    Ok(ListProcessesResponse { items: listed.await.map_err(rpc::internal)? })
 }
 
 fn process(facts: ProcessInfo) -> ContainerProcess {
@@ -43,7 +49,10 @@ fn process(facts: ProcessInfo) -> ContainerProcess {
 
 /// Reads the usage counters of all running containers of the given tasks. Tasks not on this node
 /// are skipped.
-pub(super) async fn stats(agent: &AgentService, tasks: &[String]) -> Result<StatsResponse, Status> {
+pub(super) async fn stats(
+    agent: &AgentService,
+    tasks: &[String],
+) -> Result<ListContainerStatsResponse, Status> {
     let assignment = agent.node.assignment();
     let mut all = Vec::new();
     for task in tasks.iter().filter_map(|task| assignment.tasks.get(&task.parse().ok()?)) {
@@ -55,7 +64,10 @@ pub(super) async fn stats(agent: &AgentService, tasks: &[String]) -> Result<Stat
     let read = agent.machine.blocking(move |machine| {
         all.iter().filter_map(|chosen| counters(machine, chosen).transpose()).collect()
     });
-    Ok(StatsResponse { items: read.await.map_err(rpc::internal)?, warnings: Vec::new() })
+    Ok(ListContainerStatsResponse {
+        items: read.await.map_err(rpc::internal)?,
+        warnings: Vec::new(),
+    })
 }
 
 /// Reads one container's usage counters. Returns `None` if the container has no processes.

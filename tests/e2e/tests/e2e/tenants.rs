@@ -285,7 +285,7 @@ fn no_view_shows_a_secret() -> Result<()> {
         });
         let openapi = repository().join("proto/generated/openapi.json").display().to_string();
         let mut seen = viewer.run("sweep", &[&openapi, &names.to_string()])?;
-        ensure!(seen.contains("200 get /v1/tasks/user-0:top"), "{seen}");
+        ensure!(seen.contains("200 get /v1/tasks/user-0:processes"), "{seen}");
 
         for daemon in cluster.daemon_names() {
             seen += &cluster.scrape(&daemon, &viewer.token)?;

@@ -100,8 +100,8 @@ async fn time_dry_runs(channel: Channel) -> Result<Vec<f64>> {
     let mut took = Vec::new();
     for version in 0..=DRY_RUNS {
         let request =
-            wire::ApplyWorkloadRequest { validate_only: true, ..apply_request("dry", 1, version) };
-        took.push(timed(async { Ok(client.apply_workload(request).await?) }).await?);
+            wire::PutWorkloadRequest { validate_only: true, ..apply_request("dry", 1, version) };
+        took.push(timed(async { Ok(client.put_workload(request).await?) }).await?);
     }
 
     // The first call also connects.

@@ -44,7 +44,7 @@ impl Servers {
 }
 
 /// Returns the request for [`crate::scale::workload`] with a version label.
-pub(super) fn apply_request(name: &str, replicas: u32, version: u64) -> wire::ApplyWorkloadRequest {
+pub(super) fn apply_request(name: &str, replicas: u32, version: u64) -> wire::PutWorkloadRequest {
     let labels = [(VERSION.into(), version.to_string())].into();
     let metadata = wire::Metadata { name: name.into(), labels, ..Default::default() };
     let container =
@@ -57,13 +57,13 @@ pub(super) fn apply_request(name: &str, replicas: u32, version: u64) -> wire::Ap
         ..Default::default()
     };
     let workload = wire::Workload { metadata: Some(metadata), spec: Some(spec), status: None };
-    wire::ApplyWorkloadRequest { workload: Some(workload), ..Default::default() }
+    wire::PutWorkloadRequest { workload: Some(workload), ..Default::default() }
 }
 
 /// Creates or updates a workload without tasks, and returns it.
 pub(super) async fn write(channel: &Channel, name: &str, version: u64) -> Result<wire::Workload> {
     let applied = WorkloadServiceClient::new(channel.clone())
-        .apply_workload(apply_request(name, 0, version))
+        .put_workload(apply_request(name, 0, version))
         .await?;
     Ok(applied.into_inner().workload.unwrap_or_default())
 }
