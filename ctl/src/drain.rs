@@ -224,7 +224,7 @@ fn long_transfer(plan: &DrainNodeResponse, task: &str) -> Option<String> {
     (seconds > 0).then(|| {
         format!(
             "{} to {}, about {}",
-            bytes(transfer.bytes),
+            bytes(transfer.size_bytes),
             transfer.target,
             manifest_duration(seconds * 1000)
         )

@@ -63,7 +63,7 @@ pub(crate) async fn with_token(
     let _ = delete_token(client, &token.id).await;
     let used = joined
         .and(all)?
-        .tokens
+        .items
         .into_iter()
         .find(|one| one.id == token.id && !one.used_by.is_empty());
     Ok(used.context("the machine hasn't used its join token; repeat the command")?.used_by)

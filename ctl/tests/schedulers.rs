@@ -599,13 +599,13 @@ fn rebalance_prints_plan_and_projected_load() {
                 task: "web-1".into(),
                 source: "node-1".into(),
                 target: "node-3".into(),
+                reason: "spread".into(),
                 ..Default::default()
             };
 
             Ok(wire::RebalanceResponse {
                 migrations: vec![wire::PlannedMigration {
                     migration: Some(migration),
-                    reason: "spread".into(),
                     expected_freeze: from_ms(90),
                 }],
                 nodes: vec![load("node-1", 585, 488), load("node-3", 0, 97)],
@@ -762,7 +762,7 @@ fn logs_follow_resumes_from_last_position() {
         logs: Box::new(move |request| {
             let query = (request.tail_lines, request.since.ms(), request.after);
             let response =
-                |text, read| Ok(wire::LogsResponse { lines: lines(text), read: Some(read) });
+                |text, read| Ok(wire::LogsResponse { lines: lines(text), cursor: Some(read) });
             match query {
                 (Some(1), 60_000, None) => vec![response("two", first), Err(no_leader())],
                 (None, 0, Some(after)) if after == first => vec![response("three four", second)],
@@ -786,7 +786,7 @@ fn logs_of_multiple_tasks_are_prefixed() {
         }),
         logs: Box::new(|request| match request.task.as_str() {
             "web-1" => vec![Err(Status::not_found("web-1 has no container on this node yet"))],
-            _ => vec![Ok(wire::LogsResponse { lines: lines("one two"), read: None })],
+            _ => vec![Ok(wire::LogsResponse { lines: lines("one two"), cursor: None })],
         }),
         ..Default::default()
     });

@@ -144,7 +144,7 @@ class Client:
         request = self._request("Logs", {"task": task, **fields})
         for response in self._resume(lambda: self._stub("Logs")(request)):
             if response.HasField("read"):
-                request.after.CopyFrom(response.read)
+                request.after.CopyFrom(response.cursor)
                 request.ClearField("tail_lines")
             yield from response.lines
 

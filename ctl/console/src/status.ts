@@ -36,7 +36,7 @@ export function nodeStatus(node: Api<"Node">, used?: Api<"UsageSample">): Status
 export function taskStatus(task: Api<"Task">): Status {
   if (task.migration) return ["busy", task.transferPhase === "frozen" ? "Frozen" : "Migrating"];
   if (task.paused) return ["idle", "Paused"];
-  if (task.suspended) return ["idle", "Suspended"];
+  if (task.suspendedBy) return ["idle", "Suspended"];
   if (task.nodeSilent) return ["warn", "Unknown"];
   if (task.phase === "running") return task.ready ? ["good", "Running"] : ["warn", "Not ready"];
   if (task.phase === "exited") return task.lastExit?.code ? ["bad", "Failed"] : ["idle", "Completed"];

@@ -123,9 +123,9 @@ async fn list(format: Format, client: &Client, out: &mut Printer) -> anyhow::Res
 
     match format {
         Format::Data(encoding) => out.data(encoding, &Json::of(&all))?,
-        Format::Name => all.tokens.iter().try_for_each(|token| out.line(&token.id))?,
+        Format::Name => all.items.iter().try_for_each(|token| out.line(&token.id))?,
         Format::Table | Format::Wide => {
-            out.table(&["ID", "KIND", "EXPIRES", "USED BY", "LABELS"], all.tokens.iter().map(row))?;
+            out.table(&["ID", "KIND", "EXPIRES", "USED BY", "LABELS"], all.items.iter().map(row))?;
         }
     }
 

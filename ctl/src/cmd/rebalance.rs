@@ -127,7 +127,7 @@ fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Res
         Some([
             m.task.clone(),
             format!("{} to {}{name}, {freeze}", m.source, m.target),
-            planned.reason.clone(),
+            m.reason.clone(),
         ])
     });
     if let Some(table) = table::plan(rows, &plan.blocked) {

@@ -128,7 +128,7 @@ pub(crate) async fn run(
 async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let request = UndoWorkloadRequest {
         name: args.workload.clone(),
-        to: args.to.unwrap_or_default(),
+        revision: args.to.unwrap_or_default(),
         etag: String::new(),
         request_id: request_id(),
         validate_only: args.dry_run,

@@ -290,7 +290,7 @@ async fn attach(
     };
 
     let code = match client.find::<Task>(&task).await? {
-        Some(ended) if !ended.suspended.is_empty() => Some(0),
+        Some(ended) if !ended.suspended_by.is_empty() => Some(0),
         ended => ended.and_then(|ended| ended.last_exit).or(last_exit).map(|exit| exit.code),
     };
     let code = code.with_context(|| {

@@ -17,7 +17,7 @@ impl ApiObject for wire::Checkpoint {
     fn info() -> KindInfo {
         KindInfo {
             names: ["checkpoint", "checkpoints", "cp"],
-            columns: &["NAME", "TASK", "PHASE", "SIZE", "FREEZE", "NODES", "REASON", "AGE"],
+            columns: &["NAME", "TASK", "PHASE", "SIZE", "FREEZE", "NODES", "ORIGIN", "AGE"],
             wide_columns: &["BASE", "STORED ON", "MEMORY", "DURATION", "DIGEST", "FAILURE"],
             related: &[ObjectKind::Event],
             max_listed: 10,
@@ -36,7 +36,7 @@ impl ApiObject for wire::Checkpoint {
             if_known(file.size_bytes, bytes),
             if_known(stats.freeze.us(), micros),
             self.holders.len().to_string(),
-            enum_name::of(self.reason()),
+            enum_name::of(self.origin()),
             age(self.created_ms(), now_ms),
         ];
 
@@ -67,7 +67,7 @@ impl ApiObject for wire::Checkpoint {
             ("Image", subject.image_digest.clone()),
             ("Status", status(self)),
             ("Failure", reason(&self.failure).to_owned()),
-            ("Reason", enum_name::of(self.reason())),
+            ("Origin", enum_name::of(self.origin())),
             ("Base", subject.base.clone()),
             (
                 "Task after checkpoint",

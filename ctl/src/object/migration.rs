@@ -148,7 +148,7 @@ fn freeze(migration: &wire::Migration) -> String {
 /// Returns the number of bytes that a migration has sent so far.
 fn sent(migration: &wire::Migration) -> u64 {
     let sent = migration.progress.and_then(|progress| progress.sent).unwrap_or_default();
-    migration.bytes.max(sent.memory.saturating_add(sent.files).saturating_add(sent.checkpoint))
+    migration.sent_bytes.max(sent.memory.saturating_add(sent.files).saturating_add(sent.checkpoint))
 }
 
 /// Formats a migration's current progress, or returns an empty string if it is unknown.
@@ -170,10 +170,10 @@ fn totals(migration: &wire::Migration) -> String {
         ("memory", sent.memory),
         ("files", sent.files),
         ("checkpoint", sent.checkpoint),
-        ("total", migration.bytes),
+        ("total", migration.sent_bytes),
     ];
 
-    if migration.bytes == 0 {
+    if migration.sent_bytes == 0 {
         return String::new();
     }
 

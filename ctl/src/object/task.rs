@@ -92,7 +92,6 @@ impl ApiObject for wire::Task {
             ("Node", if self.node.is_empty() { "<none>".into() } else { self.node.clone() }),
             ("IP", self.ip.clone()),
             ("Floating IP", self.floating_ip.clone()),
-            ("MAC", self.mac.clone()),
             (
                 "Migratable",
                 if self.phase() == TaskPhase::Running {
@@ -104,8 +103,8 @@ impl ApiObject for wire::Task {
             ("Epoch", self.epoch.to_string()),
             ("Restarts", self.restarts.to_string()),
             ("Last exit", exit.unwrap_or_default()),
-            ("Restoring from", self.restore.clone()),
-            ("Suspended by", self.suspended.clone()),
+            ("Restoring from", self.restoring_from.clone()),
+            ("Suspended by", self.suspended_by.clone()),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
 
@@ -229,10 +228,10 @@ pub(crate) fn status(task: &wire::Task) -> String {
         status.push_str(&format!(",migrating({})", task.migration));
     }
 
-    if !task.suspended.is_empty() {
-        status.push_str(&format!(",suspended({})", task.suspended));
-    } else if !task.restore.is_empty() {
-        status.push_str(&format!(",restoring({})", task.restore));
+    if !task.suspended_by.is_empty() {
+        status.push_str(&format!(",suspended({})", task.suspended_by));
+    } else if !task.restoring_from.is_empty() {
+        status.push_str(&format!(",restoring({})", task.restoring_from));
     }
 
     let ended = matches!(

@@ -195,7 +195,7 @@ fn tasks(workload: &wire::Workload) -> String {
 /// Describes the rolling update in progress, or returns an empty string if there is none.
 fn update(workload: &wire::Workload) -> String {
     match status(workload).rollout {
-        Some(wire::Rollout { from, paused }) => {
+        Some(wire::Rollout { previous_revision: from, paused }) => {
             let from = if from == 0 { String::new() } else { format!(" from revision {from}") };
             format!(
                 "to revision {}{from}{}",

@@ -116,7 +116,7 @@ fn freeze_breakdown(progress: &wire::TransferStatus) -> String {
 pub(crate) fn migration_stats(migration: &wire::Migration) -> String {
     join_known([
         if_known(migration.freeze.us(), |us| format!("freeze {}", micros(us))),
-        if_known(migration.bytes, |amount| format!("sent {}", bytes(amount))),
+        if_known(migration.sent_bytes, |amount| format!("sent {}", bytes(amount))),
         if_known(migration.frozen_bytes, |amount| format!("{} of it while frozen", bytes(amount))),
         if_known(migration.rounds.len() as u64, |rounds| count(rounds, "round")),
         if_known(migration.memory_bytes, |amount| format!("memory {}", bytes(amount))),

@@ -63,7 +63,7 @@ fn workload() -> wire::Workload {
         running: 2,
         updated: 1,
         ready: 1,
-        rollout: Some(wire::Rollout { from: 1, paused: false }),
+        rollout: Some(wire::Rollout { previous_revision: 1, paused: false }),
         wanted: 3,
         service_ip: "10.89.0.2".into(),
         ..Default::default()
@@ -85,7 +85,6 @@ fn task() -> wire::Task {
         revision: 2,
         epoch: 3,
         ip: "10.88.0.9".into(),
-        mac: "02:d7:0a:58:00:09".into(),
         node: "node-1".into(),
         desired: wire::DesiredState::Run.into(),
         phase: wire::TaskPhase::Running.into(),
@@ -200,7 +199,7 @@ fn copying() -> wire::Migration {
         history: migration.history[..4].to_vec(),
         steps: Vec::new(),
         rounds: Vec::new(),
-        bytes: 0,
+        sent_bytes: 0,
         frozen_bytes: 0,
         files_renumbered: false,
         engine: wire::MigrationEngine::Criu.into(),
@@ -267,7 +266,7 @@ fn migration() -> wire::Migration {
             step(wire::Side::Source, "dump", 52_000, 31_400),
             step(wire::Side::Target, "restore", 85_000, 42_700),
         ],
-        bytes: 270_000_000,
+        sent_bytes: 270_000_000,
         memory_bytes: 256 << 20,
         freeze: from_us(78_700),
         deadline: from_ms(THEN_MS + 60_000),
@@ -298,7 +297,7 @@ fn checkpoint() -> wire::Checkpoint {
             base: "redis-0-41".into(),
         }),
         phase: wire::CheckpointPhase::Ready.into(),
-        reason: wire::CheckpointOrigin::Policy.into(),
+        origin: wire::CheckpointOrigin::Policy.into(),
         node: "node-1".into(),
         epoch: 3,
         leave_running: true,
@@ -325,7 +324,7 @@ fn unusable_checkpoints() -> [wire::Checkpoint; 2] {
     let failed = wire::Checkpoint {
         metadata: metadata("redis-0-60", &[("app", "redis")]),
         phase: wire::CheckpointPhase::Failed.into(),
-        reason: wire::CheckpointOrigin::User.into(),
+        origin: wire::CheckpointOrigin::User.into(),
         failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \x1b[1m this".into(),
         leave_running: false,
         file: None,
@@ -421,7 +420,7 @@ fn samples() -> Vec<(ObjectKind, Vec<Object>)> {
         steps: Vec::new(),
         rounds: Vec::new(),
         sent: None,
-        bytes: 0,
+        sent_bytes: 0,
         frozen_bytes: 0,
         memory_bytes: 0,
         freeze: None,
@@ -581,15 +580,15 @@ fn task_status_shows_suspend_and_restore() {
     let stopped = wire::Task {
         phase: wire::TaskPhase::Stopped.into(),
         migration: String::new(),
-        suspended: "before".into(),
+        suspended_by: "before".into(),
         ..task()
     };
     assert_eq!(task_status(&stopped), "Stopped,suspended(before)");
 
     let going = wire::Task {
         phase: wire::TaskPhase::Preparing.into(),
-        suspended: String::new(),
-        restore: "before".into(),
+        suspended_by: String::new(),
+        restoring_from: "before".into(),
         ..stopped
     };
     assert_eq!(task_status(&going), "Preparing,restoring(before)");

@@ -207,7 +207,7 @@ impl<'a> LogPrinter<'a> {
             }
 
             // Resume the next stream where this one left off.
-            let after = response.read.or(self.request.after);
+            let after = response.cursor.or(self.request.after);
             self.request =
                 LogsRequest { after, tail_lines: None, since: None, ..self.request.clone() };
         }

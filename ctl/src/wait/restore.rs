@@ -53,7 +53,7 @@ pub(crate) async fn wait_until_restored(
 /// attempt.
 fn restore_failure(task: &Task, waited: Duration, failing: Duration) -> Option<String> {
     let is_stuck = match task.phase() {
-        TaskPhase::Exited => task.restore.is_empty(),
+        TaskPhase::Exited => task.restoring_from.is_empty(),
         TaskPhase::Failed => failing >= START_TIMEOUT,
         TaskPhase::Pending => waited >= UpdatePolicy::default().progress_deadline,
         _ => false,
@@ -63,8 +63,9 @@ fn restore_failure(task: &Task, waited: Duration, failing: Duration) -> Option<S
 
 /// Returns a progress message for a task that is being restored, or `None` once it is running.
 fn restore_progress(task: &Task) -> Option<String> {
-    // The `restore` field holds the checkpoint name until the restored task has run.
-    (task.phase() != TaskPhase::Running || !task.restore.is_empty()).then(|| status_message(task))
+    // `restoring_from` holds the checkpoint name until the restored task has run.
+    (task.phase() != TaskPhase::Running || !task.restoring_from.is_empty())
+        .then(|| status_message(task))
 }
 
 #[cfg(test)]
@@ -81,7 +82,7 @@ mod tests {
     #[test]
     fn restore_completes_when_restored_task_runs() {
         let task = |phase: TaskPhase, restore: &str| {
-            restore_progress(&Task { restore: restore.into(), ..task(phase) })
+            restore_progress(&Task { restoring_from: restore.into(), ..task(phase) })
         };
         assert_eq!(task(TaskPhase::Running, ""), None);
         assert!(
@@ -94,7 +95,7 @@ mod tests {
 
     #[test]
     fn restore_that_keeps_failing_ends_the_wait() {
-        let restoring = |phase| Task { restore: "before".into(), ..task(phase) };
+        let restoring = |phase| Task { restoring_from: "before".into(), ..task(phase) };
         let short = Duration::ZERO;
         let long = Duration::from_secs(3600);
         for (task, time, ends) in [

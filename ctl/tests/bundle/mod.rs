@@ -60,7 +60,7 @@ fn leaky_script(logs: Recorder<wire::LogsRequest>) -> Script {
             let lines =
                 [vec![line(&long)], SECRET.lines().map(line).collect(), vec![line("the end")]]
                     .concat();
-            vec![Ok(wire::LogsResponse { lines, read: None })]
+            vec![Ok(wire::LogsResponse { lines, cursor: None })]
         }),
         ..Default::default()
     }

@@ -208,7 +208,7 @@ async fn grpc_is_passed_through() {
 async fn errors_in_streams_are_never_lost() {
     let router = gateway(|first: wire::LogsRequest, _| async move {
         let lines = vec![wire::LogLine { text: "hi\n".into(), ..Default::default() }; 2];
-        let logs = wire::LogsResponse { lines, read: None };
+        let logs = wire::LogsResponse { lines, cursor: None };
         let error = Reason::NotFound.status("gone");
         Ok(match first.task.as_str() {
             "early" => replies([Err(error)]),

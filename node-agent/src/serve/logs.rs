@@ -130,7 +130,7 @@ async fn send(
 
     // Send this even if there were no lines, so that a following client knows that all further
     // lines are new.
-    out.respond(LogsResponse { lines: Vec::new(), read: out.read }).await?;
+    out.respond(LogsResponse { lines: Vec::new(), cursor: out.read }).await?;
     while request.follow && !responses.is_closed() {
         // Check before reading: if the log can't grow any more, this read gets all of it.
         let is_last = !spawn_limited(may_grow.clone()).await?;
@@ -178,7 +178,7 @@ impl LogSender<'_> {
     async fn send(&self, pieces: &[LogEntry]) -> Result<()> {
         for batch in pieces.chunks(MAX_BATCH_ENTRIES) {
             let lines = batch.iter().map(|(_, line)| line.clone()).collect();
-            self.respond(LogsResponse { lines, read: batch.last().map(|(cursor, _)| *cursor) })
+            self.respond(LogsResponse { lines, cursor: batch.last().map(|(cursor, _)| *cursor) })
                 .await?;
         }
         Ok(())
@@ -209,7 +209,7 @@ mod tests {
             for line in response.lines.iter() {
                 text += &String::from_utf8_lossy(&line.text);
             }
-            read = response.read;
+            read = response.cursor;
         }
 
         (text.replace('\n', " ").trim().to_owned(), read.map(|read| read.at_ms / 1000 % 60))

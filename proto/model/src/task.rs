@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::address::Mac;
 use crate::balancer::MigrationHistory;
 use crate::devices::DeviceRange;
 use crate::floating_ip::FloatingIp;
@@ -61,11 +60,6 @@ pub struct Task {
 }
 
 impl Task {
-    /// The task's Ethernet address.
-    pub fn mac(&self) -> Mac {
-        Mac::of(self.ip)
-    }
-
     /// Whether a user's pause of the task still applies, given its earlier state `before`: the same
     /// processes still exist and are meant to keep running.
     pub fn keeps_pause_of(&self, before: &Task) -> bool {

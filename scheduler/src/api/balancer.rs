@@ -244,7 +244,7 @@ fn render_plan(state: &State, loads: &ClusterLoad, plan: &BalancePlan) -> wire::
     }
 }
 
-/// Adds to a started migration why the balancer chose it.
+/// Adds the expected freeze time to a started migration.
 fn render_planned(
     state: &State,
     chosen: &[PlannedMigration],
@@ -252,7 +252,6 @@ fn render_planned(
 ) -> wire::PlannedMigration {
     let planned = chosen.iter().find(|planned| planned.task.to_string() == migration.task);
     wire::PlannedMigration {
-        reason: planned.map(|planned| planned.reason.to_string()).unwrap_or_default(),
         expected_freeze: from_ms(
             planned
                 .and_then(|planned| state.task(&planned.task))

@@ -189,7 +189,7 @@ impl Kind for wire::Checkpoint {
             phase: wire::CheckpointPhase::from(c.phase).into(),
             conditions: render_conditions(conditions::of_checkpoint(checkpoint)),
             failure: c.failure.unwrap_or_default(),
-            reason: wire::CheckpointOrigin::from(c.reason).into(),
+            origin: wire::CheckpointOrigin::from(c.reason).into(),
             node: c.node.into(),
             epoch: c.epoch.0,
             leave_running: c.leave_running,

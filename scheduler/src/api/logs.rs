@@ -74,7 +74,7 @@ async fn copy(
     loop {
         match lines.message().await {
             Ok(Some(response)) => {
-                request.after = response.read.or(request.after);
+                request.after = response.cursor.or(request.after);
                 request.tail_lines = None;
                 request.since = None;
                 out.send(response).await?;

@@ -240,7 +240,7 @@ impl Kind for wire::Migration {
             history: m.history.into_iter().map(entered).collect(),
             rounds: m.stats.rounds.into_iter().map(Into::into).collect(),
             steps: m.stats.steps.into_iter().map(Into::into).collect(),
-            bytes: m.stats.bytes.total(),
+            sent_bytes: m.stats.bytes.total(),
             sent: Some(m.stats.bytes.into()),
             frozen_bytes: m.stats.frozen_bytes,
             files_renumbered: m.stats.files_renumbered,

@@ -195,7 +195,7 @@ fn render_transfer(
     wire::DrainTransfer {
         task: task.into(),
         target: target.into(),
-        bytes: estimate.bytes,
+        size_bytes: estimate.bytes,
         duration: dray_proto::time::duration(estimate.duration),
     }
 }

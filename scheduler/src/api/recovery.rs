@@ -91,8 +91,8 @@ impl Api {
         }
 
         let cluster_id = summary.cluster.to_string();
-        let backup_time = from_ms(summary.created_ms);
-        Ok(wire::RestoreClusterResponse { cluster_id, backup_time, removed_schedulers })
+        let taken_at = from_ms(summary.created_ms);
+        Ok(wire::RestoreClusterResponse { cluster_id, taken_at, removed_schedulers })
     }
 
     /// A scheduler without data doesn't know which users were revoked, so only its own machine may

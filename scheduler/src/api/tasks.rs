@@ -117,7 +117,6 @@ impl Kind for wire::Task {
             epoch: task.epoch.0,
             ip: task.ip.to_string(),
             floating_ip: text(task.floating_ip.map(|ip| ip.address).as_ref()),
-            mac: task.mac().to_string(),
             node: text(task.node.as_ref()),
             desired: wire::DesiredState::from(task.desired).into(),
             phase: wire::TaskPhase::from(observed.phase).into(),
@@ -137,8 +136,8 @@ impl Kind for wire::Task {
                 .is_some_and(|node| node.silent || state.identity().is_on_hold()),
             migration: text(task.migration.as_ref()),
             transfer_phase: wire::TransferPhase::from(migration_activity(state, task)).into(),
-            restore: text(task.restore.as_ref()),
-            suspended: text(task.suspended.as_ref()),
+            restoring_from: text(task.restore.as_ref()),
+            suspended_by: text(task.suspended.as_ref()),
         }
     }
 

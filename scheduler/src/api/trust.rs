@@ -95,8 +95,8 @@ impl TrustService for Api {
         let state = self.snapshot().await?;
         let now_ms = self.cluster.now_ms();
         let valid = state.trust().tokens.iter().filter(|(_, token)| token.expires_ms > now_ms);
-        let tokens = valid.map(|(id, token)| render_token(id, token)).collect();
-        Ok(Response::new(wire::ListJoinTokensResponse { tokens }))
+        let items = valid.map(|(id, token)| render_token(id, token)).collect();
+        Ok(Response::new(wire::ListJoinTokensResponse { items }))
     }
 
     async fn delete_join_token(

@@ -127,9 +127,9 @@ impl WorkloadService for Api {
         &self,
         request: Request<wire::UndoWorkloadRequest>,
     ) -> RpcResult<wire::Workload> {
-        let wire::UndoWorkloadRequest { name, to, etag, request_id, validate_only } =
+        let wire::UndoWorkloadRequest { name, revision, etag, request_id, validate_only } =
             request.into_inner();
-        let op = |name| Op::UndoWorkload { name, to: (to > 0).then_some(to) };
+        let op = |name| Op::UndoWorkload { name, to: (revision > 0).then_some(revision) };
         self.update(&name, &etag, WriteOptions { request_id, validate_only }, op).await
     }
 
@@ -212,7 +212,7 @@ fn render_status(
         service_ip: text(workload.service_ip.as_ref()),
         deleting: workload.deleting,
         rollout: workload.rollout.map(|rollout| wire::Rollout {
-            from: rollout.from.unwrap_or_default(),
+            previous_revision: rollout.from.unwrap_or_default(),
             paused: rollout.paused,
         }),
         revisions: workload.revisions.iter().map(render_revision).collect(),

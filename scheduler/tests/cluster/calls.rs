@@ -106,7 +106,7 @@ async fn workload_is_scaled_restarted_and_rolled_back() {
     assert_eq!(restarted.into_inner().status.unwrap().revision, 2);
 
     let undone = client
-        .undo_workload(message!(UndoWorkloadRequest { name: "web", to: 1u64 }))
+        .undo_workload(message!(UndoWorkloadRequest { name: "web", revision: 1u64 }))
         .await
         .unwrap();
     let latest = undone.into_inner().status.unwrap().revisions.pop().unwrap();

@@ -298,7 +298,7 @@ impl PeerService for FakePeer {
     ) -> Result<Response<Self::LogsStream>, Status> {
         let open = self.opened();
         let line = wire::LogLine { text: b"hello".to_vec().into(), ..Default::default() };
-        let first = tokio_stream::once(Ok(wire::LogsResponse { lines: vec![line], read: None }));
+        let first = tokio_stream::once(Ok(wire::LogsResponse { lines: vec![line], cursor: None }));
         let stream = first.chain(tokio_stream::pending()).map(move |response| {
             let _held = &open;
             response

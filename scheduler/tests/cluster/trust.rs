@@ -122,7 +122,7 @@ async fn join_token_admits_one_machine() {
         .unwrap()
         .into_inner();
     assert_eq!(
-        listed.tokens.iter().map(|one| (&*one.id, &*one.used_by)).collect::<Vec<_>>(),
+        listed.items.iter().map(|one| (&*one.id, &*one.used_by)).collect::<Vec<_>>(),
         [(&*id, "node-1")]
     );
     trust(&lab)

@@ -44,7 +44,7 @@ pub struct Task {
     #[serde(default)]
     pub migration: String,
     /// Name of the checkpoint after which the task was stopped, or empty.
-    #[serde(default)]
+    #[serde(rename = "suspendedBy", default)]
     pub suspended: String,
 }
 
@@ -105,6 +105,7 @@ pub struct Migration {
     /// Step durations measured by source and target.
     pub steps: Vec<MigrationStep>,
     /// Total bytes sent from source to target.
+    #[serde(rename = "sentBytes")]
     pub bytes: u64,
     #[serde(default)]
     pub sent: SentBytes,
@@ -148,7 +149,7 @@ pub struct Checkpoint {
     #[serde(default)]
     pub failure: String,
     /// What created the checkpoint: `user`, `policy` or `import`.
-    pub reason: String,
+    pub origin: String,
     /// The checkpoint file, once it has been written.
     pub file: Option<CheckpointFile>,
     /// The nodes that store the checkpoint file.

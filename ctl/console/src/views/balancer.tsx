@@ -147,9 +147,7 @@ function Suggestions({ migrations, isExpected }: { migrations: Api<"Migration">[
 export function Rebalance() {
   const plan = useLoad("rebalance", () => post<Api<"RebalanceResponse">>("balancer:rebalance", { validateOnly: true }));
   const planned =
-    plan.data?.migrations.flatMap(({ migration, ...rest }) =>
-      migration ? { ...rest, ...migration, why: rest.reason } : [],
-    ) ?? [];
+    plan.data?.migrations.flatMap(({ migration, ...rest }) => (migration ? { ...rest, ...migration } : [])) ?? [];
   const load = ({ cpuPermille = 0, memoryPermille = 0 } = {}) =>
     `CPU ${percent(cpuPermille / 1000)}, memory ${percent(memoryPermille / 1000)}`;
   const isInvolved = ({ name }: Api<"NodeLoad">) => planned.some((one) => [one.source, one.target].includes(name));
@@ -165,7 +163,7 @@ export function Rebalance() {
                 <strong>{one.task}</strong> from {one.source} to {one.target}, frozen for about{" "}
                 {duration(toMs(one.expectedFreeze))}
                 <br />
-                <span class="dim">{plain(one.why)}</span>
+                <span class="dim">{plain(one.reason)}</span>
               </p>
             ))}
             <Table

@@ -111,7 +111,7 @@ async function follow(path: string, query: Query, log: Log, signal: AbortSignal)
     document.onvisibilitychange = () => hidden.abort();
     try {
       if (!document.hidden)
-        for await (const { lines, read } of stream<Api<"LogsResponse">>(
+        for await (const { lines, cursor } of stream<Api<"LogsResponse">>(
           path,
           { ...query, ...start },
           AbortSignal.any([signal, hidden.signal]),
@@ -119,7 +119,7 @@ async function follow(path: string, query: Query, log: Log, signal: AbortSignal)
           log.error = undefined;
           for (const line of lines) log.lines.push(Object.assign(line, { id: id++ }));
           if (log.lines.length > 2 * LINES_KEPT) log.lines = log.lines.slice(-LINES_KEPT);
-          if (read) start = { "after.position": read.position, "after.atMs": read.atMs };
+          if (cursor) start = { "after.position": cursor.position, "after.atMs": cursor.atMs };
           if (performance.now() - pausedMs > READ_TIME_MS)
             pausedMs = await sleep(2 * READ_TIME_MS).then(() => performance.now());
         }

@@ -113,7 +113,7 @@ export function Progress({ migration }: { migration: Api<"Migration"> }) {
       <div role="status">
         {hasSucceeded(migration) && (
           <p class="notice good">
-            Migrated to {migration.target}. Frozen for {duration(toMs(migration.freeze))}, {bytes(migration.bytes)}{" "}
+            Migrated to {migration.target}. Frozen for {duration(toMs(migration.freeze))}, {bytes(migration.sentBytes)}{" "}
             sent.
           </p>
         )}

@@ -125,7 +125,7 @@ pub(super) async fn restore(
     out.line(format_args!(
         "cluster {} restored as of {}{}; removed schedulers: {}",
         done.cluster_id,
-        rfc3339(done.backup_time.ms()),
+        rfc3339(done.taken_at.ms()),
         dry_suffix(validate_only),
         list(&done.removed_schedulers)
     ))?;

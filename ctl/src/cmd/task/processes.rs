@@ -49,7 +49,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 fn row(process: ContainerProcess) -> Vec<String> {
     let ContainerProcess {
         pid,
-        parent,
+        parent_pid,
         uid,
         state,
         threads,
@@ -58,7 +58,7 @@ fn row(process: ContainerProcess) -> Vec<String> {
         command,
         ..
     } = process;
-    let [pid, parent, uid] = [pid, parent, uid].map(|id| id.to_string());
+    let [pid, parent, uid] = [pid, parent_pid, uid].map(|id| id.to_string());
 
     vec![
         pid,

@@ -79,7 +79,6 @@ items:
   revision: 2
   epoch: 3
   ip: "10.88.0.9"
-  mac: 02:d7:0a:58:00:09
   node: node-1
   desired: run
   phase: running
@@ -107,7 +106,6 @@ items:
   revision: 2
   epoch: 3
   ip: "10.88.0.9"
-  mac: 02:d7:0a:58:00:09
   desired: run
   phase: pending
   ready: false
@@ -134,7 +132,6 @@ items:
   revision: 2
   epoch: 3
   ip: "10.88.0.9"
-  mac: 02:d7:0a:58:00:09
   node: node-1
   desired: run
   phase: backOff
@@ -167,7 +164,6 @@ items:
   revision: 2
   epoch: 3
   ip: "10.88.0.9"
-  mac: 02:d7:0a:58:00:09
   node: node-1
   desired: run
   phase: running

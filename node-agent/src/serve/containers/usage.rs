@@ -36,7 +36,7 @@ fn process(facts: ProcessInfo) -> ContainerProcess {
     let cpu_time = duration(Duration::from_millis(cpu_ms));
     ContainerProcess {
         pid,
-        parent,
+        parent_pid: parent,
         uid,
         state: state.into(),
         threads,

@@ -54,6 +54,15 @@ fn every_field_and_enum_value_has_a_comment() {
 }
 
 #[test]
+fn every_list_returns_items() {
+    for call in descriptor::calls(&POOL) {
+        if call.name().starts_with("List") && !call.is_server_streaming() {
+            assert!(call.output().get_field_by_name("items").is_some(), "{}", call.name());
+        }
+    }
+}
+
+#[test]
 fn every_route_is_an_operation_with_its_own_id() {
     let openapi = openapi::openapi();
     let id = |route: &route::Route| {

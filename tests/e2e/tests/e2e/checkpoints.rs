@@ -336,7 +336,7 @@ fn periodic_checkpoints_are_taken_and_pruned() -> Result<()> {
 
         let kept = cluster.checkpoints()?;
         ensure!(kept.iter().filter(|c| c.phase == "ready").count() <= 3, "{kept:?}");
-        ensure!(kept.iter().all(|c| c.reason == "policy" && c.phase != "failed"), "{kept:?}");
+        ensure!(kept.iter().all(|c| c.origin == "policy" && c.phase != "failed"), "{kept:?}");
 
         // Remove the policy, so that no checkpoint is in progress when the test ends.
         cluster.apply(&counter())?;
