@@ -181,7 +181,7 @@ pub(crate) enum Command {
     Rebalance(rebalance::Args),
     /// Manage the HTTPS ingress, which routes hosts and paths to workloads
     Ingress(ingress::Args),
-    /// Explain a task's placement, or the balancer's assessment of a node
+    /// Explain a task's placement, or the balancer's view of a node (experimental)
     Why(why::Args),
     /// Manage images
     Image(image::Args),

@@ -26,7 +26,9 @@ Examples:
   clusterctl why task/node-1
 
 Contention and migration cost use the same unit: CPUs' worth of waiting time. A task is migrated
-when the reduction in contention exceeds the cost. See docs/load-balancing.md for details.";
+when the reduction in contention exceeds the cost. See docs/load-balancing.md for details.
+
+This command is experimental: its output, including the JSON, may change in any release.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

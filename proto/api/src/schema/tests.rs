@@ -63,6 +63,36 @@ fn every_list_returns_items() {
 }
 
 #[test]
+fn experimental_parts_are_those_that_the_docs_list() {
+    let mut parts = Vec::new();
+    for call in descriptor::calls(&POOL) {
+        parts.push((call.name().to_owned(), call.comment()));
+    }
+    for message in POOL.all_messages() {
+        for field in message.fields() {
+            parts.push((format!("{}.{}", message.name(), field.name()), field.comment()));
+        }
+    }
+    for of in POOL.all_enums() {
+        parts.extend(of.values().map(|value| (value.name().to_owned(), value.comment())));
+    }
+
+    let marked: BTreeSet<&str> = parts
+        .iter()
+        .filter(|(_, comment)| comment.starts_with("Experimental."))
+        .map(|(name, _)| name.as_str())
+        .collect();
+
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api.md");
+    let docs = std::fs::read_to_string(path).unwrap();
+    let (_, section) = docs.split_once("### Experimental features").unwrap();
+    let rows = section.lines().filter(|line| line.starts_with('|'));
+    let listed: BTreeSet<&str> = rows.flat_map(|row| row.split('`').skip(1).step_by(2)).collect();
+
+    assert_eq!(marked, listed);
+}
+
+#[test]
 fn every_route_is_an_operation_with_its_own_id() {
     let openapi = openapi::openapi();
     let id = |route: &route::Route| {
