@@ -316,7 +316,7 @@ async fn dispatch(
         Command::Cluster(args) => cluster::run(&args, connection, out).await,
         Command::Context(args) => context::run(&args, connection, out),
         Command::Debug(args) => debug::run(&args, connection, out).await,
-        Command::Local(args) => local::run(&args, out).await,
+        Command::Local(args) => local::run(&args, connection.timeout, out).await,
         Command::Completion(args) => completion::run(&args, help::command(), out),
         Command::Version(args) => version::run(&args, connection, out).await,
     }
@@ -411,13 +411,14 @@ mod tests {
         "top tasks web",
         "taint node node-1 gpu old-",
         "local up --node-cpu 0.5 --node-memory 512Mi",
-        "local add-node",
+        "local up --nodes 4 --timeout 2m",
         "explain",
         "convert -p shop --profile a --env-file b -o json",
         "image import redis.tar --name redis:7",
+        "image import --local shop:2 --name shop:3",
         "image list -o json",
         "image build -t shop:2 --build-arg A=1 . -- --no-cache",
-        "registry login r.example -u alice --password-stdin --authority ca.pem --mirror a.b \
+        "registry login r.example -u alice --password-stdin --ca-file ca.pem --mirror a.b \
          --mirror c.d",
         "checkpoint create redis-0",
         "checkpoint create task/redis-0 --name before --leave-running --base redis-0-7 --no-wait \

@@ -51,14 +51,14 @@ pub(crate) struct DrainOptions {
     /// Time to wait for external connections that are still routed through the node to close
     #[arg(
         long,
-        value_name = "TIME",
+        value_name = "DURATION",
         value_parser = humantime::parse_duration,
         conflicts_with = "no_wait"
     )]
     connections: Option<Duration>,
     /// Time until the machine goes down. Migrates several tasks at once, and freezes them longer if
     /// needed
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     deadline: Option<Duration>,
     /// Show which tasks would migrate without making changes
     #[arg(long)]

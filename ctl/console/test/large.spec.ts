@@ -3,7 +3,7 @@ import { ctl, expect, run, test } from "./fixtures";
 
 test("5,000 nodes", async ({ page, open }) => {
   test.setTimeout(1_200_000);
-  ctl("local up --isolated --hollow 5000 --wait 10m");
+  ctl("local up --isolated --hollow 5000 --timeout 10m");
   const readyNodes = () => ctl("get nodes --no-headers").match(/ Ready /g)?.length;
   await expect.poll(readyNodes, { timeout: 600_000, intervals: [5000] }).toBe(5001);
   ctl("local status");

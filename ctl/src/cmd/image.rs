@@ -19,7 +19,8 @@ use dray_proto::v1::{Image, TagImageRequest};
 
 use super::style;
 use crate::deletion::{self, DeleteOptions};
-use crate::image::import;
+use crate::error::bail_usage;
+use crate::image::{build, import};
 use crate::listing;
 use crate::object::{Object, ObjectKind, ObjectSelection};
 use crate::output::text::bytes;
@@ -33,8 +34,11 @@ pub(crate) struct Args {
 
 const IMPORT_EXAMPLES: &str = "\
 Examples:
-  # Import an image from Docker
-  docker save redis:7 -o redis.tar && clusterctl image import redis.tar
+  # Import an archive
+  clusterctl image import redis.tar
+
+  # Import an image that buildah, podman or Docker has on this machine
+  clusterctl image import --local shop:2
 
   # Create an image from a root filesystem
   clusterctl image import rootfs.tar.gz --name base:1
@@ -83,7 +87,7 @@ enum Command {
     Commit(commit::Args),
     /// Pull images from a registry
     Pull(remote::PullArgs),
-    /// Push an image from the cluster to a registry, or from this machine to the cluster
+    /// Push an image from the cluster to a registry
     Push(remote::PushArgs),
     /// Search a registry for images
     Search(remote::SearchArgs),
@@ -107,14 +111,16 @@ enum Command {
     /// Delete unused images
     Prune(prune::Args),
     /// Export an image to a tar archive
-    #[command(visible_alias = "save")]
     Export(export::Args),
-    /// Import an image from a tar archive
+    /// Import an image from a tar archive, or from buildah, podman or Docker
     #[command(after_help = IMPORT_EXAMPLES)]
     Import {
         /// Archive to import
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
+        #[arg(value_name = "FILE", required_unless_present = "local")]
+        file: Option<PathBuf>,
+        /// Import this image from buildah, podman or Docker on this machine
+        #[arg(long, value_name = "REFERENCE", conflicts_with = "file")]
+        local: Option<String>,
         /// Image name, overriding the names in the archive
         #[arg(long, value_name = "REFERENCE", default_value = "", hide_default_value = true)]
         name: String,
@@ -171,8 +177,15 @@ pub(crate) async fn run(
                 .await?;
             report(out, vec![image], "tagged", *output)?;
         }
-        Command::Import { file, name, output } => {
-            let images = import(client, file, name, out).await?;
+        Command::Import { file, local, name, output } => {
+            let images = match (file, local) {
+                (Some(file), _) => import(client, file, name, out).await?,
+                (None, Some(source)) => {
+                    let name = if name.is_empty() { source } else { name };
+                    vec![build::send_local(client, source, name, out).await?]
+                }
+                (None, None) => bail_usage!("FILE or --local is required"),
+            };
             report(out, images, "imported", *output)?;
         }
         Command::List { output } => {

@@ -66,7 +66,7 @@ enum Command {
         output: Format,
     },
     /// Revoke a token. Machines that have joined with it stay
-    #[command(visible_aliases = ["rm", "revoke"], after_help = EXAMPLES)]
+    #[command(visible_alias = "rm", after_help = EXAMPLES)]
     Delete {
         /// The token's ID, as `clusterctl join-token list` shows it
         id: String,

@@ -22,6 +22,9 @@ use crate::output::progress::Spinner;
 use crate::output::text::count;
 use crate::output::{Format, Printer};
 
+/// How long `local up` waits for the cluster without `--timeout`.
+const UP_TIMEOUT: Duration = Duration::from_secs(60);
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// State directory of the local cluster
@@ -63,7 +66,7 @@ Examples:
 Each scheduler and node runs in its own network namespace; the host's network configuration is not
 modified. Tasks can reach whatever the host can, and published ports are also available on
 localhost. The context `default` connects to the local cluster. If you use --dir, set DRAY_LOCAL_DIR
-to the same directory.";
+to the same directory. Without --timeout, the cluster has one minute to become ready.";
 const DOWN_EXAMPLES: &str = "\
 Examples:
   # Delete the cluster and all its data
@@ -86,13 +89,13 @@ Examples:
 const START_EXAMPLES: &str = "\
 Examples:
   clusterctl local start scheduler-2";
-const CUT_EXAMPLES: &str = "\
+const DISCONNECT_EXAMPLES: &str = "\
 Examples:
   # Simulate a network partition
-  clusterctl local cut node-1
+  clusterctl local disconnect node-1
 
   # Reconnect the node
-  clusterctl local join node-1";
+  clusterctl local reconnect node-1";
 const EXEC_EXAMPLES: &str = "\
 Examples:
   # Show a node's network interfaces
@@ -106,9 +109,6 @@ enum Command {
     /// Create or restart a local cluster, or add nodes to it
     #[command(after_help = UP_EXAMPLES)]
     Up(UpArgs),
-    /// Add a node with the same settings as the existing ones
-    #[command(after_help = "Examples:\n  clusterctl local add-node")]
-    AddNode,
     /// Stop the cluster and remove all its resources
     #[command(after_help = DOWN_EXAMPLES)]
     Down {
@@ -145,14 +145,14 @@ enum Command {
         name: String,
     },
     /// Disconnect a scheduler or node from the cluster network
-    #[command(after_help = CUT_EXAMPLES)]
-    Cut {
+    #[command(after_help = DISCONNECT_EXAMPLES)]
+    Disconnect {
         /// Scheduler or node name, such as scheduler-2 or node-1
         name: String,
     },
     /// Reconnect a scheduler or node to the cluster network
-    #[command(after_help = CUT_EXAMPLES)]
-    Join {
+    #[command(after_help = DISCONNECT_EXAMPLES)]
+    Reconnect {
         /// Scheduler or node name, such as scheduler-2 or node-1
         name: String,
     },
@@ -213,39 +213,22 @@ struct UpArgs {
     /// Run each scheduler on the machine of a node, so that they fail and reboot together
     #[arg(long)]
     colocated: bool,
-    /// Time to wait for the cluster to become ready
-    #[arg(
-        long,
-        value_name = "DURATION",
-        default_value = "60s",
-        value_parser = humantime::parse_duration
-    )]
-    wait: Duration,
 }
 
 /// Runs a `clusterctl local` subcommand.
-pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    timeout: Option<Duration>,
+    out: &mut Printer,
+) -> Result<ExitCode> {
     let dir = &args.dir;
     if !matches!(args.command, Command::Status { .. }) {
         require_root()?;
     }
 
     match &args.command {
-        Command::Up(up) => bring_up(dir, &up.cluster_options(), up.wait, out).await?,
-        Command::AddNode => {
-            let nodes = open_existing(dir)?.layout().nodes;
-            ensure!(
-                nodes < MAX_NODES,
-                "cannot add a node: a local cluster is limited to {MAX_NODES} nodes"
-            );
-
-            bring_up(
-                dir,
-                &UpOptions { nodes: Some(nodes + 1), ..UpOptions::default() },
-                Duration::from_secs(60),
-                out,
-            )
-            .await?;
+        Command::Up(up) => {
+            bring_up(dir, &up.cluster_options(), timeout.unwrap_or(UP_TIMEOUT), out).await?;
         }
         Command::Down { keep_data } => take_down(dir, *keep_data, out)?,
         Command::Status { output } => return status::run(&open_existing(dir)?, *output, out).await,
@@ -261,11 +244,11 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
             let cluster = open_existing(dir)?;
             cluster.reboot(member(&cluster, name)?, &Binaries::next_to_current_exe()?).await?;
         }
-        Command::Cut { name } => {
+        Command::Disconnect { name } => {
             let cluster = open_existing(dir)?;
             cluster.cut(member(&cluster, name)?).await?;
         }
-        Command::Join { name } => {
+        Command::Reconnect { name } => {
             let cluster = open_existing(dir)?;
             cluster.join(member(&cluster, name)?).await?;
         }

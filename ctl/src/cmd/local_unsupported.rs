@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use crate::output::Printer;
 
@@ -17,7 +18,11 @@ pub(crate) struct Args {
     ignored: Vec<OsString>,
 }
 
-pub(crate) async fn run(_args: &Args, _out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    _args: &Args,
+    _timeout: Option<Duration>,
+    _out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     anyhow::bail!(
         "a local cluster needs Linux; run this command in a Linux virtual machine, or create a \
          cluster over ssh with `clusterctl cluster init root@HOST`"

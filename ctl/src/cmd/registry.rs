@@ -29,7 +29,7 @@ Examples:
   echo $TOKEN | clusterctl registry login ghcr.io -u alice --password-stdin
 
   # Trust a private CA and require signed images
-  clusterctl registry login registry.example.com --authority ca.pem --signed-by cosign.pub
+  clusterctl registry login registry.example.com --ca-file ca.pem --signed-by cosign.pub
 
   # Copy the credentials from Docker or its credential helper
   clusterctl registry login ghcr.io --from-docker
@@ -101,7 +101,7 @@ struct LoginArgs {
     from_docker: bool,
     /// Also trust the CA certificates in this PEM file
     #[arg(long, value_name = "FILE")]
-    authority: Vec<PathBuf>,
+    ca_file: Vec<PathBuf>,
     /// Connect over unencrypted HTTP instead of HTTPS
     #[arg(long)]
     plain_http: bool,
@@ -164,7 +164,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
 
     let settings = RegistrySettings {
         host: host.clone(),
-        authorities_pem: read_pem(&args.authority)?,
+        authorities_pem: read_pem(&args.ca_file)?,
         keys_pem: read_pem(&args.signed_by)?,
         plain_http: args.plain_http,
         proxy: args.proxy.clone().unwrap_or_default(),

@@ -63,7 +63,7 @@ enum Command {
         output: Format,
     },
     /// Revoke a token
-    #[command(visible_aliases = ["rm", "revoke"], after_help = EXAMPLES)]
+    #[command(visible_alias = "rm", after_help = EXAMPLES)]
     Delete {
         /// The token's user
         user: String,

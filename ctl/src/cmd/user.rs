@@ -46,7 +46,6 @@ pub(crate) struct Args {
 enum Command {
     /// Add a user, and print a context with the user's first token
     #[command(
-        visible_alias = "create",
         after_help = EXAMPLES,
         mut_arg("roles", |roles| roles.required(true))
     )]
@@ -67,7 +66,7 @@ enum Command {
         output: Format,
     },
     /// Delete users with all their tokens
-    #[command(visible_aliases = ["rm", "remove"], after_help = EXAMPLES)]
+    #[command(visible_alias = "rm", after_help = EXAMPLES)]
     Delete {
         /// Users to delete
         #[arg(required = true, value_name = "USER")]

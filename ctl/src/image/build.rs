@@ -110,10 +110,7 @@ pub(crate) async fn send_local(
         }
     }
 
-    anyhow::bail!(
-        "image {source} not found on this machine; to push to Docker Hub, use docker.io/USER/NAME \
-         as the target{failures}"
-    )
+    anyhow::bail!("image {source} not found on this machine{failures}")
 }
 
 /// Fails on other systems, which have neither buildah nor the `/proc` of [`AnonymousFile`].

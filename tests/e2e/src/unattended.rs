@@ -170,7 +170,7 @@ impl MachineFault {
         match self {
             MachineFault::Power => cluster.cut_power(node),
             MachineFault::Disk => cluster.fail_disk(node),
-            MachineFault::Link => cluster.ctl(&["local", "cut", node]).map(drop),
+            MachineFault::Link => cluster.ctl(&["local", "disconnect", node]).map(drop),
             MachineFault::Partition => cluster.set_partitioned(node, true),
             MachineFault::Agent => cluster.kill(node),
             MachineFault::Overlay => {
@@ -188,7 +188,7 @@ impl MachineFault {
                 cluster.cut_power(node)?;
                 cluster.restore_power(node)
             }
-            MachineFault::Link => cluster.ctl(&["local", "join", node]).map(drop),
+            MachineFault::Link => cluster.ctl(&["local", "reconnect", node]).map(drop),
             MachineFault::Partition => cluster.set_partitioned(node, false),
             MachineFault::Agent => cluster.ctl(&["local", "start", node]).map(drop),
             MachineFault::Overlay | MachineFault::Forwarding => {

@@ -79,12 +79,12 @@ struct StartArgs {
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
     /// Select the nodes by their labels
-    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    #[arg(short = 'l', long, value_name = "LABELS")]
     selector: Option<String>,
     /// Time limit for each drain, command and reboot
     #[arg(
         long,
-        value_name = "TIME",
+        value_name = "DURATION",
         value_parser = humantime::parse_duration,
         default_value = "30m"
     )]
@@ -92,7 +92,7 @@ struct StartArgs {
     /// Time to wait for external connections that still depend on a drained node
     #[arg(
         long,
-        value_name = "TIME",
+        value_name = "DURATION",
         value_parser = humantime::parse_duration,
         default_value = "5m"
     )]

@@ -11,7 +11,7 @@ use dray_proto::v1::image_service_client::ImageServiceClient;
 use dray_proto::v1::{Image, ImageEvent, PullImageRequest, PushImageRequest, SearchImagesRequest};
 
 use super::report;
-use crate::image::build;
+use crate::error::{UsageError, bail_usage};
 use crate::output::image_progress::ProgressLine;
 use crate::output::{Format, Printer};
 
@@ -34,11 +34,8 @@ Examples:
   # Push to a registry under a different name
   clusterctl image push shop:2 docker.io/alice/shop:2
 
-  # Push an image from this machine to the cluster
-  clusterctl image push shop:2
-
-If the target name has no registry host, the image is read from buildah, podman or Docker on this
-machine and imported directly into the cluster.";
+The target must name a registry. To bring an image from this machine into the cluster, use
+`clusterctl image import --local`.";
 
 const SEARCH_EXAMPLES: &str = "\
 Examples:
@@ -118,12 +115,7 @@ pub(super) async fn push(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let target = args.target.as_ref().unwrap_or(&args.source);
-    // podman names locally built images `localhost/NAME`, so `localhost` isn't treated as a
-    // registry.
-    if !target.split_once('/').is_some_and(|(host, _)| is_host(host) && host != "localhost") {
-        let image = build::send_local(client, &args.source, target, out).await?;
-        return report(out, vec![image], "pushed to the cluster", args.output);
-    }
+    check_registry(target)?;
 
     let request = PushImageRequest { name: args.source.clone(), target: target.clone() };
     let what = format!("pushing {} from the cluster to {target}", args.source);
@@ -138,7 +130,7 @@ pub(super) async fn push(
     let image = crate::wait::with_timeout(client, "waiting for the push", out, pushing)
         .await
         .context(what)?;
-    report(out, vec![image], "pushed from the cluster", args.output)
+    report(out, vec![image], "pushed", args.output)
 }
 
 /// Runs `clusterctl image search`.
@@ -161,6 +153,17 @@ pub(super) async fn search(
         )?,
     }
 
+    Ok(())
+}
+
+/// Refuses a name without a host, so that no image is published on Docker Hub by accident.
+fn check_registry(target: &str) -> Result<(), UsageError> {
+    if !target.split_once('/').is_some_and(|(host, _)| is_host(host)) {
+        bail_usage!(
+            "{target} names no registry; for Docker Hub, push to docker.io/USER/NAME, and for an \
+             image on this machine, use `clusterctl image import --local`"
+        );
+    }
     Ok(())
 }
 
@@ -191,6 +194,20 @@ async fn follow(
             Some(Event::Note(note)) => line.note(what, &note, out),
             Some(Event::Progress(progress)) => line.update(what, progress, out),
             None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn push_needs_a_registry() {
+        for (target, is_accepted) in
+            [("shop:2", false), ("alice/shop:2", false), ("docker.io/alice/shop:2", true)]
+        {
+            assert_eq!(check_registry(target).is_ok(), is_accepted, "{target}");
         }
     }
 }

@@ -42,13 +42,13 @@ impl Cluster {
 
     /// Ends all processes of a machine, and loses what its node hasn't synced.
     pub fn cut_power(&self, node: &str) -> Result<()> {
-        self.ctl(&["local", "cut", node])?;
+        self.ctl(&["local", "disconnect", node])?;
         self.fail_disk(node)?;
 
         // Daemons without a configuration stay down.
         self.rename_configs(node, "config.toml", "config.off")?;
         self.ctl(&["local", "reboot", node])?;
-        self.ctl(&["local", "cut", node])?;
+        self.ctl(&["local", "disconnect", node])?;
         // Removing a mount point unmounts it in the other nodes' namespaces too.
         self.in_member_dir(node, "umount --lazy data; rmdir data")
     }

@@ -257,7 +257,7 @@ fn campaign_rules_capacity_autoscaling_and_leader_change() -> Result<()> {
         trigger_load(cluster, "web-0")?;
         wait_for_output(cluster, &["get", "events"], "from 1 to 3 replicas")?;
         cluster.wait_running("web-2")?;
-        cluster.ctl(&["local", "add-node"])?;
+        cluster.ctl(&["local", "up", "--isolated", "--nodes", "3"])?;
         ensure!(
             migration_for(cluster, "spread:")?.target == "node-3",
             "no task was migrated to the new node"

@@ -106,10 +106,10 @@ fn check_watch_prints_only_json(cluster: &Cluster) -> Result<()> {
 }
 
 fn check_silent_node_is_shown(cluster: &Cluster) -> Result<()> {
-    ctl(cluster, "local cut node-1")?;
+    ctl(cluster, "local disconnect node-1")?;
     wait_for_output(cluster, "get tasks", "node-1 is not responding")?;
     let tasks = ctl(cluster, "get tasks --node node-1")?;
-    ctl(cluster, "local join node-1")?;
+    ctl(cluster, "local reconnect node-1")?;
     ensure!(!tasks.contains("Running"), "{tasks}");
     wait_for_output(cluster, "cluster status", "nodes 2 of 2 ready, tasks 1 of 1 running")
 }

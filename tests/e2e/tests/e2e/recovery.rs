@@ -241,7 +241,7 @@ fn partitioned_node_stops_task_before_failover() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
         let home = cluster.wait_running("counter-0")?.node;
-        cluster.ctl(&["local", "cut", &home])?;
+        cluster.ctl(&["local", "disconnect", &home])?;
 
         wait::until_ok("the task to run elsewhere", FAILOVER_TIMEOUT, || {
             let running = cluster.nodes_running("counter-0")?;
@@ -253,7 +253,7 @@ fn partitioned_node_stops_task_before_failover() -> Result<()> {
             Ok(())
         })?;
 
-        cluster.ctl(&["local", "join", &home])?;
+        cluster.ctl(&["local", "reconnect", &home])?;
         for _ in 0..40 {
             let running = cluster.nodes_running("counter-0")?;
             ensure!(running.len() <= 1, "the task runs on several nodes at once: {running:?}");

@@ -199,16 +199,11 @@ fn cron_with_pull_always_runs_latest_image() -> Result<()> {
 
 /// Logs the cluster in to the registry step by step, following the hint in each error message.
 fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<()> {
-    expect_failure(
-        cluster,
-        "apply -f -",
-        manifest,
-        &["stdin:11", "is not trusted", "--authority"],
-    )?;
+    expect_failure(cluster, "apply -f -", manifest, &["stdin:11", "is not trusted", "--ca-file"])?;
 
     expect_success(
         cluster,
-        &format!("registry login {host} --authority {}/registry.pem", dir.display()),
+        &format!("registry login {host} --ca-file {}/registry.pem", dir.display()),
         "",
         &[],
     )?;
@@ -415,7 +410,7 @@ fn check_tool_interop(cluster: &Cluster, registry: &Registry, dir: &Path) -> Res
         skopeo copy --dest-tls-verify=false oci-archive:saved.tar docker://{host}/copied:1
         $podman rmi --all --force
         $podman load -i saved.tar
-        clusterctl image push {host}/docker:1 loaded:1
+        clusterctl image import --local {host}/docker:1 --name loaded:1
         clusterctl image import saved.tar --name again:1",
         built_binaries_dir()?.display(),
         cluster.dir().display(),

@@ -227,7 +227,7 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
         let full = FullDisk::of(&cluster.data_dir(&home)?)?;
         wait_for_output(cluster, "get events", "ReplicaBehind")?;
         wait_for_output(cluster, "describe volume db-0/wal", "less than the reserve of")?;
-        cluster.ctl(&["local", "cut", &primary])?;
+        cluster.ctl(&["local", "disconnect", &primary])?;
         wait_for_output(cluster, "describe task db-0", "exceeds maxLag (10s)")?;
         drop(full);
         cluster.ctl(&["volume", "failover", "db-0"])?;
@@ -239,7 +239,7 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
             "the replica is older than the task's first run"
         );
 
-        cluster.ctl(&["local", "join", &primary]).map(drop)
+        cluster.ctl(&["local", "reconnect", &primary]).map(drop)
     })
 }
 

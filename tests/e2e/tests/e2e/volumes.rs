@@ -156,20 +156,20 @@ fn task_waits_for_lost_volume_by_default() -> Result<()> {
             })
         };
 
-        cluster.ctl(&["local", "cut", &home])?;
+        cluster.ctl(&["local", "disconnect", &home])?;
         is_lost(cluster)?;
         ensure!(
             cluster.task("db-0")?.node == home,
             "the task was rescheduled away from its volume"
         );
-        cluster.ctl(&["local", "join", &home])?;
+        cluster.ctl(&["local", "reconnect", &home])?;
         cluster.wait_running("db-0")?;
         wait_for_markers(cluster, "")?;
 
         let elsewhere = marker_manifest("two", "  onNodeLoss: restart\n");
         cluster.apply(&elsewhere)?;
         wait_for_markers(cluster, "one")?;
-        cluster.ctl(&["local", "cut", &home])?;
+        cluster.ctl(&["local", "disconnect", &home])?;
         is_lost(cluster)?;
 
         wait::until_ok("the task to run on another node", WAIT_TIMEOUT, || {
@@ -179,7 +179,7 @@ fn task_waits_for_lost_volume_by_default() -> Result<()> {
         })?;
 
         wait_for_markers(cluster, "")?;
-        cluster.ctl(&["local", "join", &home])?;
+        cluster.ctl(&["local", "reconnect", &home])?;
         cluster.ctl(&["scale", "db", "--replicas", "0", "--wait"])?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
 

@@ -102,7 +102,7 @@ impl HollowCluster {
             "1",
             "--hollow",
             &nodes.to_string(),
-            "--wait",
+            "--timeout",
             "300s",
         ])?;
 
