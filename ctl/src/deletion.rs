@@ -1,23 +1,19 @@
 //! Deletes objects of any kind, and waits until they are gone.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use dray_api::Object as _;
-use dray_client::{CallError, Client, Selection, request_id};
+use dray_client::{CallError, Client, Kind, Selection, request_id};
 use dray_model::selector::Selector;
-use dray_proto::v1::{Task, TaskPhase};
+use dray_proto::v1::{Namespace, Node, Task, Workload};
 use tonic::Code;
 
 use crate::error::bail_usage;
-use crate::object::{self, Deletion, Object, ObjectKind, ObjectSelection};
+use crate::object::{self, Deletion, ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::output::text::dry_suffix;
-use crate::wait::{WaitFlags, with_timeout};
-
-/// Interval between checks whether a deleted object still exists.
-const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+use crate::wait::{WaitFlags, WatchCache, with_timeout};
 
 /// Options for deleting objects.
 #[derive(Debug, Clone, Copy, Default)]
@@ -152,58 +148,83 @@ pub(crate) async fn delete_quietly(
     Ok(())
 }
 
-/// Returns a progress message suffix that explains what delays a deletion, such as a task on a lost
-/// node.
-async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::Result<String> {
-    if kind == ObjectKind::Node {
-        return Ok("; a node is removed once its agent has stopped and it is marked lost".into());
-    }
-
-    let field = if kind == ObjectKind::Namespace { "namespace" } else { "workload" };
-    let tasks = client.list::<Task>(&Selection::any_of(field, [name])).await?;
-    let lost = tasks.into_iter().find(|task| task.phase() == TaskPhase::Unknown);
-    let why = |task: Task| {
-        let id = task.name();
-        let node = &task.node;
-        format!(
-            "; {id} is on lost node {node}. If the machine is permanently down, run `clusterctl \
-             delete node {node} --force`"
-        )
-    };
-
-    Ok(lost.map(why).unwrap_or_default())
-}
-
+/// Waits until the objects are gone. A new object of the same name doesn't count.
 pub(crate) async fn wait_until_deleted(
     client: &Client,
     target: &ObjectSelection,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let mut waiting = Spinner::new(out);
     for name in &target.names {
-        loop {
-            match object::get(client, target.kind, name).await {
-                Ok(Object::Workload(new)) if !object::workload_status(&new).deleting => break,
-                Ok(Object::Namespace(new))
-                    if !new.status.as_ref().is_some_and(|status| status.deleting) =>
-                {
-                    break;
-                }
-                Ok(Object::Node(node)) if !node.deleting => {
-                    anyhow::bail!("node/{name} has rejoined the cluster")
-                }
-                Ok(_) => {
-                    let why = delay_reason(client, target.kind, name).await?;
-                    let kind = target.kind.singular();
-                    waiting
-                        .set_message(out, format!("{kind}/{name}: waiting for termination{why}"));
-                }
-                Err(error) if error.code() == Some(Code::NotFound) => break,
-                Err(error) => return Err(error.into()),
+        match target.kind {
+            ObjectKind::Workload => {
+                let is_deleting = |one: &Workload| object::workload_status(one).deleting;
+                wait_for_termination(client, "workload", name, is_deleting, out).await?;
             }
-
-            tokio::time::sleep(DELETION_POLL_INTERVAL).await;
+            ObjectKind::Namespace => {
+                let is_deleting =
+                    |one: &Namespace| one.status.as_ref().is_some_and(|status| status.deleting);
+                wait_for_termination(client, "namespace", name, is_deleting, out).await?;
+            }
+            ObjectKind::Node => wait_for_removal(client, name, out).await?,
+            // Objects of the other kinds are gone once the request has returned.
+            _ => {}
         }
+    }
+
+    Ok(())
+}
+
+/// Waits for a workload or a namespace, which exists until its tasks have stopped. `kind` is also
+/// the field that selects those tasks.
+async fn wait_for_termination<T: Kind>(
+    client: &Client,
+    kind: &str,
+    name: &str,
+    is_deleting: impl Fn(&T) -> bool,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let mut owner = WatchCache::<T>::open(client, Selection::any_of("name", [name])).await?;
+    let on_lost_nodes = Selection::filter(format!("{kind}={name},phase=unknown"));
+    let mut lost_tasks = WatchCache::<Task>::open(client, on_lost_nodes).await?;
+    let mut waiting = Spinner::new(out);
+
+    while owner.objects.get(name).is_some_and(&is_deleting) {
+        let advice = lost_tasks.objects.values().next().map(lost_task_advice).unwrap_or_default();
+        waiting.set_message(out, format!("{kind}/{name}: waiting for termination{advice}"));
+
+        // Cancel-safe: each cache keeps what it has already received.
+        tokio::select! {
+            changed = owner.changed() => changed?,
+            changed = lost_tasks.changed() => changed?,
+        }
+    }
+
+    Ok(())
+}
+
+fn lost_task_advice(task: &Task) -> String {
+    let name = task.name();
+    let node = &task.node;
+    format!(
+        "; {name} is on lost node {node}. If the machine is permanently down, run `clusterctl \
+         delete node {node} --force`"
+    )
+}
+
+async fn wait_for_removal(client: &Client, name: &str, out: &mut Printer) -> anyhow::Result<()> {
+    let mut nodes = WatchCache::<Node>::open(client, Selection::any_of("name", [name])).await?;
+    let mut waiting = Spinner::new(out);
+
+    while let Some(node) = nodes.objects.get(name) {
+        anyhow::ensure!(node.deleting, "node/{name} has rejoined the cluster");
+        waiting.set_message(
+            out,
+            format!(
+                "node/{name}: waiting for termination; a node is removed once its agent has \
+                 stopped and it is marked lost"
+            ),
+        );
+        nodes.changed().await?;
     }
 
     Ok(())

@@ -1,7 +1,5 @@
 //! Lists, attaches and moves volumes, for `volume` and for Compose projects.
 
-use std::time::Duration;
-
 use anyhow::{Context, ensure};
 use dray_api::Object as _;
 use dray_client::{Client, Selection, request_id};
@@ -10,10 +8,7 @@ use dray_proto::v1::{AttachVolumeRequest, MoveVolumeRequest, Volume};
 
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
-use crate::wait::with_timeout;
-
-/// Interval at which `volume move` checks whether the volume has reached the target node.
-const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(300);
+use crate::wait::{WatchCache, with_timeout};
 
 pub(crate) async fn attach(
     name: &str,
@@ -58,35 +53,39 @@ pub(crate) async fn move_to(
         request_id: request_id(),
         ..Default::default()
     };
-    let mut volume = client
+    let volume = client
         .call(async |channel| VolumeServiceClient::new(channel).move_volume(request.clone()).await)
         .await?;
+
     let what = format!("waiting for volume/{name} to move to {node}");
-
-    with_timeout(client, &what, out, async |_| {
-        while volume.node != node {
-            ensure!(
-                volume.destination == node,
-                "volume/{name} remains on {}: it is in use by a task, or the move was canceled",
-                volume.node
-            );
-
-            ensure!(
-                volume.replication_error.is_empty(),
-                "failed to move volume/{name} (the cluster will keep retrying): {}",
-                volume.replication_error
-            );
-
-            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
-            let found = client.find::<Volume>(name).await?;
-            volume = found.with_context(|| format!("volume/{name} was deleted or renamed"))?;
-        }
-
-        Ok(())
-    })
-    .await?;
+    with_timeout(client, &what, out, async |_| wait_until_moved(client, volume.name(), node).await)
+        .await?;
 
     Ok(out.line(format_args!("volume/{name} moved to {node}"))?)
+}
+
+async fn wait_until_moved(client: &Client, name: &str, node: &str) -> anyhow::Result<()> {
+    let mut volumes = WatchCache::<Volume>::open(client, Selection::any_of("name", [name])).await?;
+    loop {
+        let found = volumes.objects.get(name);
+        let volume = found.with_context(|| format!("volume/{name} was deleted or renamed"))?;
+        if volume.node == node {
+            return Ok(());
+        }
+
+        ensure!(
+            volume.destination == node,
+            "volume/{name} remains on {}: it is in use by a task, or the move was canceled",
+            volume.node
+        );
+        ensure!(
+            volume.replication_error.is_empty(),
+            "failed to move volume/{name} (the cluster will keep retrying): {}",
+            volume.replication_error
+        );
+
+        volumes.changed().await?;
+    }
 }
 
 /// Lists all volumes in the cluster.

@@ -673,6 +673,7 @@ fn delete_continues_past_errors_and_reports_them() {
             "b" => Err(Reason::NotFound.status("there is no workload b")),
             _ => Ok(wire::Workload::named(request.name)),
         }),
+        watch: Box::new(|_| vec![sent(7, Watched::Synced)]),
         ..Default::default()
     });
     let (code, out, err) = schedulers.run("delete a b c");
@@ -682,6 +683,33 @@ fn delete_continues_past_errors_and_reports_them() {
     let (code, _, err) = schedulers.run("delete event 1");
     let why = "error: cannot delete objects of kind event; supported kinds: workloads, nodes, checkpoints, images, volumes, backupschedules, ippools, secrets, configs, namespaces, users\n";
     assert_eq!((code, err.as_str()), (2, why));
+}
+
+#[test]
+fn delete_follows_a_watch_and_names_a_lost_node() {
+    let workload = |deleting| {
+        let status = Some(wire::WorkloadStatus { deleting, ..Default::default() });
+        Watched::Workload(wire::Workload { status, ..wire::Workload::named("db") })
+    };
+    let lost = wire::Task { node: "node-2".into(), ..wire::Task::named("db-0") };
+
+    let schedulers = Schedulers::new().with(Script {
+        delete: Box::new(|request| Ok(wire::Workload::named(request.name))),
+        watch: Box::new(move |_| {
+            vec![
+                sent(0, workload(true)),
+                sent(0, Watched::Task(lost.clone())),
+                sent(7, Watched::Synced),
+                // Somebody has created the workload again.
+                sent(8, workload(false)),
+            ]
+        }),
+        ..Default::default()
+    });
+
+    let (code, out, err) = schedulers.run("delete db");
+    assert_eq!((code, out.as_str()), (0, "workload/db deleted\n"), "{err}");
+    assert!(err.contains("db-0 is on lost node node-2"), "{err}");
 }
 
 #[test]

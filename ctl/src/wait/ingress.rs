@@ -1,20 +1,21 @@
 //! Waits until the ingress serves the hosts of applied workloads.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use dray_api::Object as _;
 use dray_api::wait::READY;
-use dray_client::Client;
-use dray_proto::v1::{Ingress, Workload};
+use dray_client::{Client, Selection};
+use dray_proto::v1::{Condition, Ingress, Workload};
+use tokio::time::{Instant, timeout_at};
 
+use super::WatchCache;
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 
 /// An ACME order can take minutes, and doesn't need the user meanwhile.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Reports on each host once the ingress has decided about it. Fails if it has refused a host's
 /// routes.
@@ -27,21 +28,7 @@ pub(crate) async fn wait_for_hosts(
         workloads.into_iter().flat_map(|workload| &workload.spec).flat_map(|spec| &spec.ingress);
     let deadline = Instant::now() + HOSTS_TIMEOUT;
     for host in routes.map(|route| &route.host).collect::<BTreeSet<_>>() {
-        let mut waiting = Spinner::new(out);
-        let ready = loop {
-            let ready =
-                client.get::<Ingress>(host).await?.condition(READY).cloned().unwrap_or_default();
-            if !["Pending", "NoCertificate"].contains(&ready.reason.as_str())
-                || Instant::now() >= deadline
-            {
-                break ready;
-            }
-
-            waiting.set_message_quietly(out, format!("ingress/{host}: {}", ready.message));
-            tokio::time::sleep(POLL_INTERVAL).await;
-        };
-
-        drop(waiting);
+        let ready = wait_for_decision(client, host, deadline, out).await?;
         ensure!(
             !ready.failed,
             "the ingress has refused the routes of {host}, and keeps the previous ones: {}",
@@ -60,4 +47,30 @@ pub(crate) async fn wait_for_hosts(
     }
 
     Ok(())
+}
+
+/// Returns a host's `Ready` condition once the ingress has decided about it, or at the deadline.
+async fn wait_for_decision(
+    client: &Client,
+    host: &str,
+    deadline: Instant,
+    out: &mut Printer,
+) -> Result<Condition> {
+    let mut hosts = WatchCache::<Ingress>::open(client, Selection::any_of("name", [host])).await?;
+    let mut waiting = Spinner::new(out);
+
+    loop {
+        let found = hosts.objects.get(host);
+        let ingress = found.with_context(|| format!("ingress/{host} was removed"))?;
+        let ready = ingress.condition(READY).cloned().unwrap_or_default();
+        if !["Pending", "NoCertificate"].contains(&ready.reason.as_str()) {
+            return Ok(ready);
+        }
+
+        waiting.set_message_quietly(out, format!("ingress/{host}: {}", ready.message));
+        match timeout_at(deadline, hosts.changed()).await {
+            Ok(changed) => changed?,
+            Err(_) => return Ok(ready),
+        }
+    }
 }

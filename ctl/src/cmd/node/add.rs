@@ -5,7 +5,8 @@
 //! flags, never from it.
 
 use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
+use std::ops::ControlFlow;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_api::Object as _;
@@ -178,15 +179,16 @@ async fn approve_address(
         }
     };
 
-    let started = Instant::now();
-    while client.find::<Node>(name).await?.as_ref().is_some_and(is_ready) {
-        ensure!(
-            started.elapsed() < SILENCE_TIMEOUT,
+    let silence = client.wait(name, |node: Option<&Node>| {
+        if node.is_some_and(is_ready) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    let Ok(silent) = tokio::time::timeout(SILENCE_TIMEOUT, silence).await else {
+        bail!(
             "node/{name} still runs at its old address; if this machine is a clone, run \
              `clusterctl leave` on it first"
         );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    };
+    silent?;
 
     super::approve(client, ApproveNodeRequest { name: name.into(), claims, validate_only: false })
         .await

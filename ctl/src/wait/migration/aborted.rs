@@ -1,17 +1,14 @@
 //! Reports the state of a task after an aborted migration. The Raft log records the abort
 //! immediately, but only the source node can thaw the task, which may take minutes.
 
-use std::time::Duration;
-
-use dray_client::Client;
+use dray_client::{Client, Selection};
 use dray_proto::time::WireTime;
 use dray_proto::v1::{Migration, Task, TransferPhase};
 
 use crate::object::{is_running, task_status};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
-
-const THAW_POLL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::wait::WatchCache;
 
 /// After an aborted migration, waits until the source node has resumed the task, or has stopped
 /// sending heartbeats.
@@ -20,20 +17,22 @@ pub(super) async fn wait_until_released(
     migration: &Migration,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
+    let selection = Selection::any_of("name", [&migration.task]);
+    let mut tasks = WatchCache::<Task>::open(client, selection).await?;
     let mut waiting = Spinner::new(out);
-    let is_held = |task: Task| {
+    let is_held = |task: &Task| {
         task.transfer_phase() != TransferPhase::Unspecified
             && task.epoch == migration.epoch
             && task.migration.is_empty()
             && !task.node_silent
     };
 
-    while client.find::<Task>(&migration.task).await?.is_some_and(is_held) {
+    while tasks.objects.get(&migration.task).is_some_and(is_held) {
         waiting.set_message(
             out,
             format!("{}: waiting for {} to resume the task", migration.task, migration.source),
         );
-        tokio::time::sleep(THAW_POLL_INTERVAL).await;
+        tasks.changed().await?;
     }
 
     Ok(())
