@@ -117,7 +117,9 @@ pub(crate) async fn run(
         prune(args, scope, &client, out).await?;
     }
 
-    if let Some(Project { name, .. }) = manifests.project.as_ref().filter(|_| !args.dry_run) {
+    if !args.dry_run
+        && let Some(Project { name, .. }) = &manifests.project
+    {
         out.note(format_args!("run `clusterctl -n {name} get tasks` to see the project's tasks"));
     }
 
@@ -316,13 +318,23 @@ fn report(
     response: &PutWorkloadResponse,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let name = response.workload.as_ref().map_or("", Workload::name);
     if args.diff {
         show_diff(response, out)?;
     }
 
-    if args.output.is_human_readable() {
-        let dry = dry_suffix(args.dry_run);
+    Ok(report_workload(response, args.output, args.dry_run, out)?)
+}
+
+/// Prints what a write did to a workload, if the format is for people, and the warnings.
+pub(crate) fn report_workload(
+    response: &PutWorkloadResponse,
+    format: Format,
+    dry_run: bool,
+    out: &mut Printer,
+) -> std::io::Result<()> {
+    let name = response.workload.as_ref().map_or("", Workload::name);
+    if format.is_human_readable() {
+        let dry = dry_suffix(dry_run);
         out.line(format_args!("workload/{name} {}{dry}", enum_name::change(response.change())))?;
     }
 

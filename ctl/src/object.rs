@@ -44,7 +44,7 @@ use dray_proto::v1 as wire;
 pub(crate) use node::cpu;
 use serde::{Serialize, Serializer};
 pub(crate) use target::{
-    ObjectSelection, Operand, TaskOrWorkload, bare_name, known_kinds, only_task,
+    ObjectSelection, Operand, TaskOrWorkload, bare_name, known_kinds, named_tasks, only_task,
 };
 pub(crate) use task::{is_running, status as task_status, status_message, tasks_of};
 use tonic::{Response, Status};

@@ -30,8 +30,8 @@ pub(crate) struct Args {
     #[arg(required = true, value_name = "TASK")]
     tasks: Vec<String>,
     /// Signal to send, by name or number
-    #[arg(short, long, default_value = "KILL", value_parser = parse_signal)]
-    signal: String,
+    #[arg(short, long, default_value = "KILL", value_parser = signal_number)]
+    signal: i32,
     /// Container name, for multi-container tasks
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
@@ -43,7 +43,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
         let request = SignalRequest {
             task: only_task(client, name).await?,
             container: args.container.clone().unwrap_or_default(),
-            signal: args.signal.clone(),
+            signal: args.signal.to_string(),
             request_id: request_id(),
             validate_only: false,
         };
@@ -53,11 +53,4 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
     }
 
     Ok(ExitCode::SUCCESS)
-}
-
-fn parse_signal(text: &str) -> Result<String, &'static str> {
-    match signal_number(text) {
-        Some(_) => Ok(text.into()),
-        None => Err("must be a signal's name or number, such as HUP or 9"),
-    }
 }

@@ -15,6 +15,7 @@ use dray_local::{
     Binaries, Cluster, DEFAULT_DIR, Layout, MAX_NODES, MAX_SCHEDULERS, Member, Retain, Role,
     UpOptions,
 };
+use dray_model::signal::signal_number;
 use nix::sys::signal::Signal;
 
 use crate::connection::Connection;
@@ -379,11 +380,8 @@ impl UpArgs {
 }
 
 /// Parses a signal name or number: `KILL`, `SIGKILL` or `9`.
-fn parse_signal(text: &str) -> Result<Signal, String> {
-    let upper = text.to_uppercase();
-    let name = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
-    let by_number = || Signal::try_from(text.parse::<i32>().ok()?).ok();
-    name.parse().ok().or_else(by_number).ok_or_else(|| "must be a signal name or number".to_owned())
+fn parse_signal(text: &str) -> Result<Signal> {
+    Signal::try_from(signal_number(text)?).context("must not be a real-time signal")
 }
 
 /// Parses a `--label` value such as `node-1:disk=ssd` into the node number, key and value.

@@ -4,11 +4,9 @@
 use std::process::ExitCode;
 
 use dray_client::Client;
-use dray_model::TaskId;
-use dray_proto::v1::Workload;
 
 use super::workloads;
-use crate::object::{ObjectKind, ObjectSelection};
+use crate::object::named_tasks;
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 use crate::restart::{RestartOptions, restart_tasks, send};
@@ -68,28 +66,4 @@ pub(crate) async fn run(
     }
 
     Ok(ExitCode::SUCCESS)
-}
-
-/// Returns the tasks that the arguments of `restart` name, or `None` if they name workloads. A name
-/// without a kind, such as `web-0`, is a task's unless a workload has it.
-async fn named_tasks(
-    client: &Client,
-    words: &[String],
-    namespace: &str,
-) -> anyhow::Result<Option<Vec<String>>> {
-    let parse = |default| ObjectSelection::parse_with_default_kind(default, words, namespace);
-    let ObjectSelection { kind: ObjectKind::Task, names } = parse(ObjectKind::Task)? else {
-        return Ok(None);
-    };
-
-    let is_kind_given = parse(ObjectKind::Workload)?.kind == ObjectKind::Task;
-    if !is_kind_given {
-        for name in &names {
-            if name.parse::<TaskId>().is_err() || client.find::<Workload>(name).await?.is_some() {
-                return Ok(None);
-            }
-        }
-    }
-
-    Ok(Some(names))
 }

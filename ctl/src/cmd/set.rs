@@ -10,10 +10,9 @@ use dray_proto::status::Reason;
 use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::{ApplyRequest, PutWorkloadResponse, Template, Workload};
 
-use crate::apply::request;
+use crate::apply::{report_workload, request};
 use crate::error::{UsageError, bail_usage};
-use crate::output::text::dry_suffix;
-use crate::output::{Printer, enum_name};
+use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 
 /// How often the workload is read and written, if others change it in between. A retry needs no
@@ -74,12 +73,7 @@ pub(crate) async fn run(
         }
     };
 
-    let name = &args.workload;
-    let change = enum_name::change(response.change());
-    out.line(format_args!("workload/{name} {change}{}", dry_suffix(args.dry_run)))?;
-    for warning in &response.warnings {
-        out.warning(format_args!("workload/{name}: {warning}"));
-    }
+    report_workload(&response, Format::Table, args.dry_run, out)?;
 
     if args.wait.is_enabled() && !args.dry_run {
         let goals = response.workload.iter().map(WaitGoal::after_apply).collect();

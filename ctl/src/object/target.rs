@@ -304,6 +304,30 @@ pub(crate) async fn only_task(client: &Client, text: &str) -> anyhow::Result<Str
     bail!("workload/{} has {} tasks; name one of them: {listed}{more}", named.name(), tasks.len())
 }
 
+/// Returns the tasks that the arguments name, or `None` if they name workloads. A name
+/// without a kind, such as `web-0`, is a task's unless a workload has it.
+pub(crate) async fn named_tasks(
+    client: &Client,
+    words: &[String],
+    namespace: &str,
+) -> anyhow::Result<Option<Vec<String>>> {
+    let parse = |default| ObjectSelection::parse_with_default_kind(default, words, namespace);
+    let ObjectSelection { kind: ObjectKind::Task, names } = parse(ObjectKind::Task)? else {
+        return Ok(None);
+    };
+
+    let is_kind_given = parse(ObjectKind::Workload)?.kind == ObjectKind::Task;
+    if !is_kind_given {
+        for name in &names {
+            if name.parse::<TaskId>().is_err() || client.find::<Workload>(name).await?.is_some() {
+                return Ok(None);
+            }
+        }
+    }
+
+    Ok(Some(names))
+}
+
 /// Returns the bare name from `NAME` or `KIND/NAME`, checking that the prefix matches `kind`.
 pub(crate) fn bare_name(kind: ObjectKind, text: &str) -> Result<String, UsageError> {
     match text.split_once('/') {

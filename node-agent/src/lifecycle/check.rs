@@ -103,7 +103,7 @@ fn check_files(
     ));
 
     let signal =
-        image.stop_signal.as_ref().filter(|name| signal_number(name).is_none()).map(|name| {
+        image.stop_signal.as_ref().filter(|name| signal_number(name).is_err()).map(|name| {
             format!(
                 "the image's StopSignal {name:?} is not a valid signal, so SIGTERM is sent unless \
                  `stopSignal` is set"

@@ -125,7 +125,7 @@ pub(super) fn choose_signal(
     image: Option<&ImageAssignment>,
 ) -> i32 {
     let Some(name) = chosen.or_else(|| stop_signal(machine, image)) else { return libc::SIGTERM };
-    signal_number(&name).unwrap_or_else(|| {
+    signal_number(&name).unwrap_or_else(|_| {
         tracing::warn!("the image's StopSignal {name:?} is not a valid signal; sending SIGTERM");
         libc::SIGTERM
     })

@@ -12,10 +12,18 @@ const NAMES: [&str; 31] = [
 const ALIASES: [(&str, i32); 5] =
     [("IOT", 6), ("CLD", 17), ("POLL", 29), ("RTMIN", RTMIN), ("RTMAX", RTMAX)];
 
+/// A text that is neither a signal's name nor its number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("must be a signal's name or number, such as SIGTERM, HUP, SIGRTMIN+3 or 9")]
+pub struct UnknownSignal;
+
 /// Parses a signal such as `SIGTERM`, `TERM`, `15` or `SIGRTMIN+3` into its number.
-pub fn signal_number(text: &str) -> Option<i32> {
+///
+/// # Errors
+/// Fails for a name that Linux doesn't have, or a number that isn't from 1 to 64.
+pub fn signal_number(text: &str) -> Result<i32, UnknownSignal> {
     if let Ok(number) = text.parse::<i32>() {
-        return (1..=RTMAX).contains(&number).then_some(number);
+        return (1..=RTMAX).contains(&number).then_some(number).ok_or(UnknownSignal);
     }
 
     let upper = text.to_ascii_uppercase();
@@ -24,7 +32,8 @@ pub fn signal_number(text: &str) -> Option<i32> {
     let real_time =
         offset("RTMIN+").map(|up| RTMIN + up).or_else(|| Some(RTMAX - offset("RTMAX-")?));
     let named = NAMES.into_iter().zip(1..).chain(ALIASES).find(|(known, _)| *known == name);
-    named.map(|(_, number)| number).or(real_time.filter(|number| (RTMIN..=RTMAX).contains(number)))
+    let real_time = real_time.filter(|number| (RTMIN..=RTMAX).contains(number));
+    named.map(|(_, number)| number).or(real_time).ok_or(UnknownSignal)
 }
 
 #[cfg(test)]
@@ -42,11 +51,11 @@ mod tests {
             ("SIGRTMIN", 34),
             ("SIGIOT", 6),
         ] {
-            assert_eq!(signal_number(text), Some(number), "{text}");
+            assert_eq!(signal_number(text), Ok(number), "{text}");
         }
 
         for text in ["0", "65", "FOO", "RTMIN+31", "RTMAX-31", "RTMIN-1"] {
-            assert_eq!(signal_number(text), None, "{text}");
+            assert_eq!(signal_number(text), Err(UnknownSignal), "{text}");
         }
     }
 }

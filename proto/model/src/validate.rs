@@ -29,7 +29,7 @@ use crate::image::ReferenceParts;
 use crate::namespace;
 use crate::resources::{CpuMillis, MemoryBytes, Quantities, ResourceAmounts};
 use crate::selector::Labels;
-use crate::signal::signal_number;
+use crate::signal::{UnknownSignal, signal_number};
 use crate::spec::{Container, MigrationPolicy, Template, VolumeMount, WorkloadKind, WorkloadSpec};
 use crate::update::{UpdateOrder, UpdatePolicy};
 
@@ -295,10 +295,8 @@ fn check_template(root: &mut Violations<'_>, template: &Template) {
     );
 
     if let Some(signal) = &template.stop_signal {
-        let problem = format_args!(
-            "invalid signal {signal:?}: use SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64"
-        );
-        found.check(signal_number(signal).is_some(), "stopSignal", problem);
+        let problem = format_args!("invalid signal {signal:?}: {UnknownSignal}");
+        found.check(signal_number(signal).is_ok(), "stopSignal", problem);
     }
 
     check_labels(&mut found.within("nodeSelector"), &template.node_selector);

@@ -127,9 +127,8 @@ impl ContainerService for Api {
         self.check_object(&object)?;
 
         let task: TaskId = parse_field(&request.task, "task")?;
-        let Some(number) = signal_number(&request.signal) else {
-            return Err(invalid("signal", "must be a signal's name or number, such as HUP or 9"));
-        };
+        let number =
+            signal_number(&request.signal).map_err(|error| invalid("signal", error.to_string()))?;
         let options =
             WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         options.check()?;

@@ -45,8 +45,7 @@ pub(super) async fn signal(
     agent: &AgentService,
     request: &SignalRequest,
 ) -> Result<SignalResponse, Status> {
-    let number =
-        signal_number(&request.signal).ok_or_else(|| rpc::invalid_argument("unknown signal"))?;
+    let number = signal_number(&request.signal).map_err(rpc::invalid_argument)?;
     let chosen = SelectedContainer::find(agent, &request.task, &request.container)?;
     let container = chosen.running(agent).await;
 
