@@ -15,6 +15,7 @@ mod convert;
 mod node;
 mod read;
 mod report;
+pub mod short_syntax;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -3,14 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
+use dray_compose::short_syntax::{self, ShortMount, ShortPort, VOLUME_RESERVE};
 use dray_model::resources::{MemoryBytes, QuantityError};
 use dray_proto::v1::{EnvVar, HostPath, Port, Protocol, RestartMode, RestartPolicy, VolumeMount};
 
 use crate::env_var::parse_env_var;
-
-/// The disk space that a volume reserves. Docker reserves none, so this is as little as for the
-/// volumes of a Compose file.
-const VOLUME_RESERVE: &str = "256Mi";
 
 /// A value of `--volume`.
 #[derive(Debug, Clone, PartialEq)]
@@ -19,21 +16,26 @@ pub(super) enum Mount {
     HostPath(HostPath),
 }
 
-/// Parses `NAME:PATH` or `/DIR:PATH`, each with an optional `:ro` or `:rw`.
-pub(super) fn parse_mount(text: &str) -> Result<Mount, &'static str> {
-    let (source, mount_path, read_only) = match text.split(':').collect::<Vec<_>>()[..] {
-        [source, path] | [source, path, "rw"] => (source, path.to_owned(), false),
-        [source, path, "ro"] => (source, path.to_owned(), true),
-        _ => return Err("must be NAME:PATH or /DIR:PATH, optionally with :ro"),
-    };
+/// Parses `NAME:PATH` or `/DIR:PATH`, each with optional options such as `:ro`.
+pub(super) fn parse_mount(text: &str) -> Result<Mount, String> {
+    let mount = ShortMount::parse(text)?;
+    let ShortMount { source, target, read_only, no_copy, propagation } = mount;
+    if source.is_empty() {
+        return Err("must be NAME:PATH or /DIR:PATH, optionally with :ro".into());
+    }
+    if propagation.is_some() {
+        return Err("mount propagation is not supported".into());
+    }
 
+    let mount_path = target.to_owned();
     if source.starts_with('/') {
         return Ok(Mount::HostPath(HostPath { path: source.into(), mount_path, read_only }));
     }
-    if source.starts_with('.') || source.contains('/') {
+    if mount.is_bind() || source.contains('/') {
         return Err(
             "a directory is on the node, and needs an absolute path; to copy local files, \
-                    use `clusterctl cp`",
+                    use `clusterctl cp`"
+                .into(),
         );
     }
 
@@ -41,7 +43,7 @@ pub(super) fn parse_mount(text: &str) -> Result<Mount, &'static str> {
         name: source.into(),
         mount_path,
         read_only,
-        from_image: true,
+        from_image: !no_copy,
         reserve: VOLUME_RESERVE.into(),
         ..Default::default()
     }))
@@ -49,15 +51,16 @@ pub(super) fn parse_mount(text: &str) -> Result<Mount, &'static str> {
 
 /// Parses `[NODE_PORT:]PORT[/tcp|/udp]`. A single port is published under its own number.
 pub(super) fn parse_port(text: &str) -> Result<Port, &'static str> {
-    let (ports, protocol) = match text.split_once('/') {
-        None => (text, Protocol::Tcp),
-        Some((ports, "tcp")) => (ports, Protocol::Tcp),
-        Some((ports, "udp")) => (ports, Protocol::Udp),
-        Some(_) => return Err("the protocol must be tcp or udp"),
+    let ShortPort { host_ip, published, target, protocol } = ShortPort::split(text);
+    let protocol = match protocol {
+        "tcp" => Protocol::Tcp,
+        "udp" => Protocol::Udp,
+        _ => return Err("the protocol must be tcp or udp"),
     };
 
-    let (publish, port) = ports.split_once(':').unwrap_or((ports, ports));
-    let (Ok(publish @ 1..), Ok(port @ 1..)) = (publish.parse::<u16>(), port.parse::<u16>()) else {
+    let published = if published.is_empty() { target } else { published };
+    let parts = (host_ip, published.parse::<u16>(), target.parse::<u16>());
+    let ("", Ok(publish @ 1..), Ok(port @ 1..)) = parts else {
         return Err(
             "must be PORT or NODE_PORT:PORT, each from 1 to 65535; a port is published on \
                     all addresses, so for this machine only, use `clusterctl port-forward`",
@@ -73,17 +76,19 @@ pub(super) fn parse_port(text: &str) -> Result<Port, &'static str> {
 }
 
 /// Parses a restart policy of Docker or of kubectl.
-pub(super) fn parse_restart(text: &str) -> Result<RestartPolicy, &'static str> {
-    const EXPECTED: &str = "must be no, on-failure, on-failure:N or always";
+pub(super) fn parse_restart(text: &str) -> Result<RestartPolicy, String> {
+    let lower = text.to_ascii_lowercase();
+    let as_in_docker = match lower.as_str() {
+        "never" => "no",
+        "onfailure" => "on-failure",
+        other => other,
+    };
 
-    let (mode, retries) = match text.to_ascii_lowercase().as_str() {
-        "no" | "never" => (RestartMode::Never, None),
-        "always" | "unless-stopped" => (RestartMode::Always, None),
-        "on-failure" | "onfailure" => (RestartMode::OnFailure, None),
-        other => {
-            let retries = other.strip_prefix("on-failure:").and_then(|count| count.parse().ok());
-            (RestartMode::OnFailure, Some(retries.ok_or(EXPECTED)?))
-        }
+    let (mode, retries) = short_syntax::parse_restart(as_in_docker)?;
+    let mode = match mode {
+        short_syntax::RestartMode::Never => RestartMode::Never,
+        short_syntax::RestartMode::Always => RestartMode::Always,
+        short_syntax::RestartMode::OnFailure => RestartMode::OnFailure,
     };
 
     Ok(RestartPolicy { mode: mode.into(), retries, ..Default::default() })
@@ -92,12 +97,7 @@ pub(super) fn parse_restart(text: &str) -> Result<RestartPolicy, &'static str> {
 /// Parses a memory size in manifest units (`64Mi`, `64M`) or Docker's binary units (`64m`, `2g`,
 /// `512mb`).
 pub(super) fn parse_memory(text: &str) -> Result<MemoryBytes, QuantityError> {
-    text.parse().or_else(|error| {
-        let lower = text.to_ascii_lowercase();
-        let amount = lower.strip_suffix('b').unwrap_or(&lower).to_ascii_uppercase();
-        let unit = if amount.ends_with(char::is_alphabetic) { "i" } else { "" };
-        format!("{amount}{unit}").parse().map_err(|_| error)
-    })
+    text.parse().or_else(|error| short_syntax::parse_size(text).map(MemoryBytes).ok_or(error))
 }
 
 /// Merges the variables from `--env-file` and then `--env`. The last definition of a name wins.
@@ -156,7 +156,7 @@ mod tests {
         let Ok(Mount::Volume(volume)) = parse_mount("data:/b:ro") else { panic!("no volume") };
         assert!(volume.name == "data" && volume.mount_path == "/b" && volume.read_only);
 
-        for wrong in ["/a", "./a:/b", "a/b:/c", "a:/b:z"] {
+        for wrong in ["/a", "./a:/b", "a/b:/c", "a:/b:x", "/a:/b:rshared"] {
             assert!(parse_mount(wrong).is_err(), "{wrong}");
         }
     }
@@ -168,6 +168,19 @@ mod tests {
         assert_eq!(parse("53/udp"), Ok((Some(53), 53, Protocol::Udp)));
 
         for wrong in ["0", "127.0.0.1:80:80", "80/sctp", "70000:80"] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn parses_restart_policies_of_docker_and_kubectl() {
+        let parse = |text| parse_restart(text).map(|policy| (policy.mode(), policy.retries));
+        assert_eq!(parse("unless-stopped"), Ok((RestartMode::Always, None)));
+        assert_eq!(parse("on-failure:2"), Ok((RestartMode::OnFailure, Some(2))));
+        assert_eq!(parse("OnFailure"), Ok((RestartMode::OnFailure, None)));
+        assert_eq!(parse("Never"), Ok((RestartMode::Never, None)));
+
+        for wrong in ["sometimes", "on-failure:x"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
     }

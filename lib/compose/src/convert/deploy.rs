@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{Context, ConvertStep, Service, copy_fields, units};
 use crate::PROJECT_LABEL;
 use crate::node::{Node, Result, choice};
+use crate::short_syntax::{RestartMode, parse_restart};
 
 pub(super) const STEPS: &[ConvertStep] = &[kind, update, restart, stop, placement];
 
@@ -92,17 +93,16 @@ fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Resul
 /// Converts Compose's short `restart` syntax, such as `always` or `on-failure:3`, to a restart
 /// policy.
 fn short_restart(node: &Node) -> Result<Node> {
-    let modes = [
-        ("no", "never"),
-        ("false", "never"),
-        ("always", "always"),
-        ("unless-stopped", "always"),
-        ("on-failure", "onFailure"),
-    ];
+    let (mode, retries) =
+        parse_restart(node.text()?).map_err(|problem| node.diagnostic(problem))?;
+    let mode = match mode {
+        RestartMode::Never => "never",
+        RestartMode::Always => "always",
+        RestartMode::OnFailure => "onFailure",
+    };
 
-    let (word, retries) = node.text()?.split_once(':').unwrap_or((node.text()?, "0"));
-    let mut policy = node.with_keys(&[("mode", choice(&node.with_text(word), &modes)?)]);
-    if let retries @ 1.. = node.with_text(retries).number()? {
+    let mut policy = node.with_keys(&[("mode", mode)]);
+    if let Some(retries) = retries {
         policy.set("retries", node.with_plain(retries));
     }
 

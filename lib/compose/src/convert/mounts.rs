@@ -10,9 +10,7 @@ use super::build_context::build_context;
 use super::{Context, Service, copy_fields, is_external, sanitize_name, units};
 use crate::node::{Node, Result, resolve_path};
 use crate::read::merge;
-
-/// Node disk space reserved for a volume that has no explicit size.
-const DEFAULT_RESERVE: &str = "256Mi";
+use crate::short_syntax::VOLUME_RESERVE;
 
 /// One entry of a Compose service's `volumes`.
 #[derive(Clone)]
@@ -204,7 +202,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     // Docker reserves no disk space for a volume, so reserve little. An explicit size is reserved
     // in full, as in a manifest.
     if definition.find("x-dray.size").is_none() {
-        volume.set("reserve", node.with_text(DEFAULT_RESERVE));
+        volume.set("reserve", node.with_text(VOLUME_RESERVE));
     }
     if let Some(extra) = definition.find("x-dray") {
         merge(&mut volume, extra.clone());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::node::{Node, Result, Value};
+use crate::short_syntax::{parse_size, scaled};
 
 /// Converts one Compose value to a manifest value. A null result omits the field.
 pub(super) type Converter = fn(&Node) -> Result<Node>;
@@ -49,16 +50,9 @@ pub(super) fn cpus(node: &Node) -> Result<Node> {
     }
 }
 
-/// Converts a size: `1.5g` becomes `1536Mi`. All of Docker's units are powers of 1024.
+/// Converts a size: `1.5g` becomes `1536Mi`.
 pub(super) fn bytes(node: &Node) -> Result<Node> {
-    let text = node.text()?.to_lowercase();
-    let (amount, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let power = ["", "k", "m", "g", "t"]
-        .into_iter()
-        .zip(0..)
-        .find(|(known, _)| *known == unit.trim_end_matches(['b', 'i']));
-
-    match power.and_then(|(_, power)| scaled(amount.trim(), 1024f64.powi(power))) {
+    match parse_size(node.text()?) {
         None => Err(node.diagnostic("expected a size such as 512m or 2g")),
         Some(0) => Ok(node.with(Value::Null)),
         Some(bytes) if bytes.is_multiple_of(1 << 20) => {
@@ -66,10 +60,6 @@ pub(super) fn bytes(node: &Node) -> Result<Node> {
         }
         Some(bytes) => Ok(node.with_plain(bytes)),
     }
-}
-
-fn scaled(number: &str, factor: f64) -> Option<u64> {
-    format!("{:.0}", number.parse::<f64>().ok()? * factor).parse().ok()
 }
 
 /// Converts a file mode. The value is octal unless it is unquoted and has no leading zero.

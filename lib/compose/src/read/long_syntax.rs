@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::node::{Node, Result, Value, normalize_path};
 use crate::report::Diagnostics;
+use crate::short_syntax::{ShortMount, ShortPort};
 
 /// Expands one Compose value from its short syntax to its long syntax, in place.
 type Rewrite = fn(&mut Node) -> Result;
@@ -93,30 +94,19 @@ fn absolute(path: &Node, dir: &str) -> Result<Node> {
 /// Expands a mount from its short syntax, `[SOURCE:]TARGET[:OPTIONS]`.
 fn volume(item: &mut Node) -> Result {
     if let Ok(text) = item.text() {
-        let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
-            [target] => ("", target, "rw"),
-            [source, target] if !source.is_empty() => (source, target, "rw"),
-            [source, target, options] if !source.is_empty() => (source, target, options),
-            _ => return Err(item.diagnostic("expected SOURCE:TARGET or SOURCE:TARGET:ro")),
-        };
-        let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
-        let mut long = item.with_keys(&[("type", kind), ("source", source), ("target", target)]);
+        let mount = ShortMount::parse(text).map_err(|problem| item.diagnostic(problem))?;
+        let kind = if mount.is_bind() { "bind" } else { "volume" };
+        let mut long =
+            item.with_keys(&[("type", kind), ("source", mount.source), ("target", mount.target)]);
 
-        for option in options.split(',') {
-            match option {
-                "ro" => long.set("read_only", item.with_plain(true)),
-                "nocopy" => long.set("volume.nocopy", item.with_plain(true)),
-                "shared" | "rshared" | "slave" | "rslave" => {
-                    long.set("bind.propagation", item.with_text(option))
-                }
-                "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private"
-                | "rprivate" => {}
-                _ => {
-                    return Err(
-                        item.diagnostic(format!("invalid volume option {option:?}; use ro or rw"))
-                    );
-                }
-            }
+        if mount.read_only {
+            long.set("read_only", item.with_plain(true));
+        }
+        if mount.no_copy {
+            long.set("volume.nocopy", item.with_plain(true));
+        }
+        if let Some(propagation) = mount.propagation {
+            long.set("bind.propagation", item.with_text(propagation));
         }
 
         *item = long;
@@ -129,10 +119,16 @@ fn volume(item: &mut Node) -> Result {
 /// Expands a port from its short syntax, `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`.
 fn port(item: &mut Node) -> Result {
     let Ok(text) = item.text() else { return Ok(()) };
-    let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let parts = ["target", "published", "host_ip"].into_iter().zip(numbers.rsplitn(3, ':'));
-    let keys: Vec<_> =
-        parts.chain([("protocol", protocol)]).filter(|(_, text)| !text.is_empty()).collect();
+    let ShortPort { host_ip, published, target, protocol } = ShortPort::split(text);
+
+    let mut keys = vec![
+        ("target", target),
+        ("published", published),
+        ("host_ip", host_ip),
+        ("protocol", protocol),
+    ];
+    keys.retain(|(_, text)| !text.is_empty());
+
     *item = item.with_keys(&keys);
     Ok(())
 }
