@@ -30,7 +30,7 @@ use dray_agent_core::InstanceEvent;
 use dray_agent_core::health::{
     ContainerProbes, HealthRecord, HealthStatus, ProbeFailure, ProbeKind, ProbeResults,
 };
-use dray_agent_core::multi_container::restarts_separately;
+use dray_agent_core::multi_container::fails_alone;
 use dray_agent_core::observed::ContainerRun;
 use dray_host::clock::unix_ms;
 use dray_image::Healthcheck;
@@ -117,7 +117,7 @@ pub(crate) async fn init_health(
     let is_new = |member: &InstanceContainer| {
         member.is_main() || task.restore.is_some() || load_health(machine, member).is_none()
     };
-    for (member, own) in probed_containers(id, task).filter(|(member, _)| is_new(member)) {
+    for (member, own) in probed_containers(machine, id, task).filter(|(member, _)| is_new(member)) {
         all = init_container_health(machine, &member, &own).await;
     }
 
@@ -170,14 +170,15 @@ pub(crate) async fn until_ready(
     }
 }
 
-/// The containers of a task that are probed: all except init containers.
+/// The containers of a task that are probed: all except init containers and complete sidecars.
 fn probed_containers(
+    machine: &Machine,
     id: &InstanceId,
     task: &TaskAssignment,
 ) -> impl Iterator<Item = (InstanceContainer, TaskAssignment)> + use<> {
-    InstanceContainer::all_of(id, task)
-        .into_iter()
-        .filter(|(_, own)| !own.template.container().is_init)
+    let mut all = InstanceContainer::all_of(id, task);
+    all.retain(|(member, own)| !own.template.container().is_init && !member.is_complete(machine));
+    all.into_iter()
 }
 
 /// Stores one container's probe results and returns the task's resulting health.
@@ -226,7 +227,7 @@ struct ScheduledProbe {
 
 /// Probes all containers of a task concurrently.
 async fn probe_task(prober: &Prober, id: &InstanceId) -> Result<()> {
-    let each = probed_containers(id, &prober.node.task(id)?)
+    let each = probed_containers(&prober.machine, id, &prober.node.task(id)?)
         .map(|(member, own)| async move { probe_container(prober, &member, own).await });
     try_join_all(each).await.map(drop)
 }
@@ -238,7 +239,8 @@ async fn probe_container(
     task: TaskAssignment,
 ) -> Result<()> {
     let probes = probes(&prober.machine, &task).await?;
-    let separately = !id.is_main() && restarts_separately(&task.template.restart);
+    let separately =
+        !id.is_main() && fails_alone(&task.template.restart, task.template.container());
     let known = load_health(&prober.machine, id);
     let mut results = known.map_or_else(|| ProbeResults::resume(unix_ms()), |known| known.results);
 

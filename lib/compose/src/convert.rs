@@ -160,7 +160,12 @@ fn manifest(
 
     let mut containers = Vec::new();
     for service in group.containers() {
-        containers.push((service, cx.run(container::STEPS, service)));
+        let mut container = cx.run(container::STEPS, service);
+        if group.is_sidecar(service) {
+            merge(&mut container, cx.run(&[deploy::sidecar_restart], service));
+        }
+        containers.push((service, container));
+
         if let Some(pid) = service.node.find("pid") {
             spec.set("template.shareProcessNamespace", pid.with_plain(true));
         }
@@ -168,7 +173,6 @@ fn manifest(
     }
 
     add_containers(&mut spec, group, containers);
-    group.run_setup_once(main, &mut spec, cx.report);
     for extra in group.active().filter_map(|service| service.node.find("x-dray")) {
         merge(&mut spec, extra.clone());
     }

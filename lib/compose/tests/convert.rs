@@ -120,15 +120,16 @@ fn converts_workload_keys() {
 }
 
 #[test]
-fn setup_service_that_shares_a_volume_runs_once() {
-    // The task's restart mode, and its main container.
-    for (first, second, mode, main) in [
-        ("restart: always", "restart: on-failure", "onFailure", "a"),
-        ("restart: 'no'", "restart: always", "onFailure", "b"),
-        ("deploy: {restart_policy: {condition: none}}", "user: me", "onFailure", "b"),
-        ("restart: always", "restart: on-failure, expose: [80]", "always", "a"),
-        ("restart: always", "user: me", "always", "a"),
-        ("restart: 'no'", "restart: 'no'", "never", "a"),
+fn services_that_share_a_volume_keep_their_restart_modes() {
+    // The main container, and the restart modes of the task and of its sidecar.
+    for (first, second, main, mode, own_mode) in [
+        ("restart: always", "restart: on-failure", "a", "always", "onFailure"),
+        ("restart: 'no'", "restart: always", "b", "always", "never"),
+        ("deploy: {restart_policy: {condition: none}}", "user: me", "b", "onFailure", "never"),
+        ("restart: always", "restart: on-failure, expose: [80]", "a", "always", "onFailure"),
+        ("restart: always", "user: me", "a", "always", "onFailure"),
+        ("restart: 'no'", "restart: 'no'", "a", "never", "never"),
+        ("restart: always", "restart: 'on-failure:3'", "a", "always", "onFailure"),
     ] {
         let second = format!("b: {{image: i, volumes: ['v:/v'], {second}}}");
         let text = service(&format!("volumes: ['v:/v']\n    {first}\n  {second}"));
@@ -137,10 +138,12 @@ fn setup_service_that_shares_a_volume_runs_once() {
         let template = &spec(&project)["template"];
         assert_eq!(template["restart"]["mode"], mode, "{text}");
         assert_eq!(template["containers"][0]["name"], main, "{text}");
+        assert_eq!(template["containers"][0].get("restartPolicy"), None, "{text}");
+        assert_eq!(template["containers"][1]["restartPolicy"], own_mode, "{text}");
         assert_eq!(project.workloads[0].manifest.name(), main, "{text}");
 
-        let warns = project.warnings.iter().any(|note| note.text.contains("only on failure"));
-        assert_eq!(warns, mode == "onFailure" && text.contains("always"), "{text}");
+        let warns = project.warnings.iter().any(|note| note.text.contains("ignored"));
+        assert_eq!(warns, text.contains("on-failure:3"), "{text}");
     }
 }
 

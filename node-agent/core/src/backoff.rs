@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dray_model::Backoff;
-use dray_model::spec::{RestartMode, RestartPolicy};
+use dray_model::spec::RestartPolicy;
 use dray_model::task::Exit;
 
 /// Returns the delay before restarting a container after the given number of consecutive exits. The
@@ -23,11 +23,7 @@ pub(crate) fn restart_at_ms(policy: &RestartPolicy, consecutive_exits: u32, sinc
 /// Whether the restart policy restarts a container after this exit. `unhealthy` means that the
 /// container was stopped because its health check failed.
 pub fn should_restart(policy: &RestartPolicy, exit: &Exit, unhealthy: bool) -> bool {
-    match policy.mode {
-        RestartMode::Always => true,
-        RestartMode::OnFailure => unhealthy || !exit.success(),
-        RestartMode::Never => false,
-    }
+    policy.mode.restarts(unhealthy || !exit.success())
 }
 
 /// Whether a container ran long enough to reset its backoff.
@@ -37,6 +33,8 @@ pub fn is_stable(policy: &RestartPolicy, ran: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use dray_model::spec::RestartMode;
+
     use super::*;
 
     #[test]

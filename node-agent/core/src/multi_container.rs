@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use dray_model::spec::{RestartMode, RestartPolicy, Template};
+use dray_model::spec::{Container, RestartMode, RestartPolicy, Template};
 use dray_model::task::Exit;
 use serde::{Deserialize, Serialize};
 
@@ -38,8 +38,11 @@ impl fmt::Display for ExitCause {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitedContainer {
     pub exit: Exit,
-    /// The pending restart, or `None` if the container completed and won't be restarted.
+    /// The pending restart, or `None` if the task continues without the container.
     pub restart: Option<SidecarBackoff>,
+    /// Whether the container stays exited even when the whole task restarts on its node: it is a
+    /// sidecar that has succeeded, and its own restart policy asks for no further run.
+    pub is_complete: bool,
 }
 
 /// The restart backoff of an exited sidecar.
@@ -61,6 +64,9 @@ pub struct SidecarExit {
     pub cause: ExitCause,
     /// Whether the sidecar was stopped because its probe failed.
     pub failed_probe: bool,
+    /// Whether the sidecar may have been stopped because the main container had exited. Its exit
+    /// status then doesn't say that it has done its work.
+    pub stopped_with_task: bool,
     /// How long the sidecar ran.
     pub ran: Duration,
     /// [`SidecarBackoff::consecutive_exits`] before this run.
@@ -76,10 +82,9 @@ pub enum SidecarNeed {
     StartAt(u64),
 }
 
-/// Whether a task's containers restart individually. They don't if the restart policy limits
-/// retries, because that limit counts attempts of the whole task.
-pub fn restarts_separately(policy: &RestartPolicy) -> bool {
-    policy.mode != RestartMode::Never && policy.retries.is_none()
+/// Whether a sidecar's failure leaves the other containers of its task running.
+pub fn fails_alone(policy: &RestartPolicy, sidecar: &Container) -> bool {
+    sidecar.restart_policy.is_some() || restarts_separately(policy)
 }
 
 /// Whether the sidecars keep running after this exit of the main container. They can't if they
@@ -91,13 +96,24 @@ pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) ->
         && should_restart(policy, exit, failed_probe)
 }
 
-/// Decides whether an exited sidecar is complete or restarts. Returns `None` if its exit terminates
-/// the task.
+/// Decides whether an exited sidecar stays exited or restarts. Returns `None` if its exit
+/// terminates the task.
 pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedContainer> {
     let policy = &template.restart;
+    let sidecar = template.secondary_containers().find(|one| one.name == exited.cause.container)?;
+    let own_mode = if exited.stopped_with_task { None } else { sidecar.restart_policy };
     let exit = exited.cause.exit;
-    if !should_restart(policy, &exit, exited.failed_probe) {
-        return exit.success().then_some(ExitedContainer { exit, restart: None });
+    let has_failed = exited.failed_probe || !exit.success();
+
+    if !own_mode.unwrap_or(policy.mode).restarts(has_failed) {
+        if own_mode.is_none() && !exit.success() {
+            return None;
+        }
+        let is_complete = own_mode.is_some() && !has_failed;
+        return Some(ExitedContainer { exit, restart: None, is_complete });
+    }
+    if own_mode.is_none() && !restarts_separately(policy) {
+        return None;
     }
 
     let consecutive_exits =
@@ -106,16 +122,20 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
 
     // A single exit of a sidecar that has no ports must not remove the task from its service's
     // endpoints.
-    let serves = template
-        .secondary_containers()
-        .any(|one| one.name == exited.cause.container && !one.ports.is_empty());
+    let serves = !sidecar.ports.is_empty();
     let health = if serves || exited.failed_probe || consecutive_exits > 1 {
         HealthStatus::Unready { reason: format!("{}; waiting to restart", exited.cause.describe()) }
     } else {
         HealthStatus::Ready
     };
     let restart = SidecarBackoff { until_ms, consecutive_exits, health };
-    restarts_separately(policy).then_some(ExitedContainer { exit, restart: Some(restart) })
+    Some(ExitedContainer { exit, restart: Some(restart), is_complete: false })
+}
+
+/// Whether a task's containers restart individually. They don't if the restart policy limits
+/// retries, because that limit counts attempts of the whole task.
+fn restarts_separately(policy: &RestartPolicy) -> bool {
+    policy.mode != RestartMode::Never && policy.retries.is_none()
 }
 
 /// Returns a task's health: the status of its least healthy container, with that container's name
@@ -168,7 +188,54 @@ mod tests {
     fn exited(container: &str, code: i32) -> SidecarExit {
         let exit = Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
         let cause = ExitCause { container: container.into(), exit, reason: None };
-        SidecarExit { cause, failed_probe: false, ran: Duration::ZERO, earlier_exits: 0 }
+        SidecarExit {
+            cause,
+            failed_probe: false,
+            stopped_with_task: false,
+            ran: Duration::ZERO,
+            earlier_exits: 0,
+        }
+    }
+
+    fn outcome(template: &Template, exited: &SidecarExit) -> &'static str {
+        match after_exit(template, exited) {
+            Some(ExitedContainer { restart: Some(_), .. }) => "restarts",
+            Some(ExitedContainer { is_complete: true, .. }) => "is complete",
+            Some(ExitedContainer { .. }) => "is done",
+            None => "ends the task",
+        }
+    }
+
+    #[test]
+    fn own_restart_policy_replaces_that_of_the_task() {
+        let exits = [
+            exited("worker", 0),
+            exited("worker", 1),
+            SidecarExit { failed_probe: true, ..exited("worker", 0) },
+        ];
+        let policies = [
+            json!({"mode": "always"}),
+            json!({"mode": "onFailure", "retries": 3}),
+            json!({"mode": "never"}),
+        ];
+
+        for restart in policies {
+            for (mode, expected) in [
+                (RestartMode::Always, ["restarts", "restarts", "restarts"]),
+                (RestartMode::OnFailure, ["is complete", "restarts", "restarts"]),
+                (RestartMode::Never, ["is complete", "is done", "is done"]),
+            ] {
+                let mut template = template(&restart);
+                template.containers[1].restart_policy = Some(mode);
+
+                let outcomes = exits.each_ref().map(|exited| outcome(&template, exited));
+                assert_eq!(outcomes, expected, "{mode:?} in {restart}");
+                assert!(fails_alone(&template.restart, &template.containers[1]));
+
+                let stopped = SidecarExit { stopped_with_task: true, ..exited("worker", 0) };
+                assert_ne!(outcome(&template, &stopped), "is complete", "{mode:?} in {restart}");
+            }
+        }
     }
 
     #[test]
@@ -185,12 +252,8 @@ mod tests {
         ] {
             let template = template(&restart);
             let exits = [0, 1].map(|code| exited("worker", code));
-            let outcome = |exited| match after_exit(&template, exited) {
-                Some(ExitedContainer { restart: Some(_), .. }) => "restarts",
-                Some(ExitedContainer { restart: None, .. }) => "is done",
-                None => "ends the task",
-            };
-            assert_eq!(exits.each_ref().map(outcome), sidecar, "{restart}");
+            let outcomes = exits.each_ref().map(|exited| outcome(&template, exited));
+            assert_eq!(outcomes, sidecar, "{restart}");
 
             assert_eq!(
                 exits.map(|one| sidecars_survive(&template, &one.cause.exit, false)),

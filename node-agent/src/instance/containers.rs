@@ -128,14 +128,19 @@ impl InstanceContainer {
         self.secondary_name().and_then(|_| read_json(&file(machine, self, FINISHED_FILE)).ok()?)
     }
 
+    /// Whether this is a sidecar that must not run again in this instance of its task.
+    pub(crate) fn is_complete(&self, machine: &Machine) -> bool {
+        self.finished(machine).is_some_and(|finished| finished.is_complete)
+    }
+
     /// Records that this sidecar or init container has finished while the task keeps running.
     pub(crate) fn record_finished(
         &self,
         machine: &Machine,
         finished: &ExitedContainer,
     ) -> Result<()> {
-        // No fsync: this is written during a freeze, and the task would not survive a power loss
-        // anyway.
+        // No fsync: this is written during a freeze, and a container whose record a power loss
+        // has destroyed merely runs again.
         write_json(&file(machine, self, FINISHED_FILE), finished)
     }
 

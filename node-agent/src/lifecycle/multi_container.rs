@@ -34,13 +34,14 @@ use crate::instance::{
 use crate::machine::Machine;
 use crate::probe::{ProbeLocks, Prober, load_health, until_ready};
 
-/// Runs the init containers to completion, then starts the sidecars. If an init container fails,
-/// the error is an [`ExitCause`].
+/// Runs the init containers to completion, then starts the sidecars that aren't complete. If an
+/// init container fails, the error is an [`ExitCause`].
 pub(super) async fn start(
     lifecycle: &Lifecycle,
     task: &TaskAssignment,
     mut plans: Vec<ContainerPlan>,
 ) -> Result<()> {
+    plans.retain(|plan| !plan.member.is_complete(&lifecycle.machine));
     plans.sort_by_key(|plan| !plan.is_init);
     for plan in plans {
         let member = plan.member.clone();
@@ -101,7 +102,8 @@ async fn wait_for(
 
     let note = move |machine: &Machine| {
         if exit.success() && is_init {
-            return member.record_finished(machine, &ExitedContainer { exit, restart: None });
+            let finished = ExitedContainer { exit, restart: None, is_complete: false };
+            return member.record_finished(machine, &finished);
         }
 
         anyhow::ensure!(!exit.success(), "the sidecar exited before becoming ready");

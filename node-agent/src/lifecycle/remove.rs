@@ -23,7 +23,8 @@ use crate::send;
 /// Whether to keep a task instance's logs and volumes when its containers are removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
-    /// Keep the current log as the previous run's log, and leave the volumes mounted.
+    /// Keep the current log as the previous run's log, and leave the volumes mounted. A complete
+    /// sidecar is kept as it is, so that it doesn't run again.
     Keep,
     /// Delete the logs and release the volumes.
     Discard,
@@ -67,7 +68,9 @@ pub(crate) async fn clear(
     let delete_all = move |machine: &Machine, id: &InstanceId| {
         // Delete the main container last: a restarted agent finds the others through it.
         for member in list_containers(machine, id)?.iter().rev() {
-            delete(machine, member, retention)?;
+            if retention == Retention::Discard || !member.is_complete(machine) {
+                delete(machine, member, retention)?;
+            }
         }
 
         if retention == Retention::Discard {

@@ -164,7 +164,13 @@ async fn fail(
         let _never_created = machine.cgroup(&member).kill_all();
         let cause =
             ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };
-        let exited = SidecarExit { cause, failed_probe: false, ran: Duration::ZERO, earlier_exits };
+        let exited = SidecarExit {
+            cause,
+            failed_probe: false,
+            stopped_with_task: false,
+            ran: Duration::ZERO,
+            earlier_exits,
+        };
         ContainerRun::current(&watcher, &member).map(|run| run.sidecar_exited(exited))
     };
     if let Err(error) = lifecycle.run_tracked(&id, fail).await {

@@ -126,11 +126,25 @@ impl ContainerRun {
         self.sidecar_exited(SidecarExit {
             cause: ExitCause { container: self.member.name.clone(), exit, reason: why.or(reason) },
             failed_probe: failed_probe.is_some(),
+            stopped_with_task: !self.keeps_sidecars(),
             ran: Duration::from_millis(
                 started_at_ms.map_or(0, |at_ms| exit.at_ms.saturating_sub(at_ms)),
             ),
             earlier_exits: self.member.earlier_exits(machine),
         });
+    }
+
+    /// Whether the task's sidecars are meant to run: the main container hasn't exited, or they have
+    /// outlived it.
+    fn keeps_sidecars(&self) -> bool {
+        if self.lifecycle.survivors.lock().contains_key(&self.id) {
+            return true;
+        }
+
+        // A shim that was killed has recorded no exit.
+        recorded_state(&self.lifecycle.machine, &self.id).is_some_and(|main| {
+            main.exit.is_none() && matches!(ProcessHandle::open(main.shim), Ok(Some(_)))
+        })
     }
 
     /// Handles a sidecar's exit: records that the task continues without it, or stops the task.

@@ -24,8 +24,8 @@ use crate::machine::{Machine, blocking, searchable_dir};
 use crate::network::floating_ips;
 
 /// Creates and starts a task's containers from their images. Leftovers of an earlier run, except
-/// running sidecars, are removed first. The task's exit is not reported until `start_reported`
-/// fires.
+/// running and complete sidecars, are removed first. The task's exit is not reported until
+/// `start_reported` fires.
 pub(crate) async fn start(
     lifecycle: &Lifecycle,
     id: &InstanceId,

@@ -13,6 +13,11 @@ impl MigrationSource {
         let task = self.node.task(id)?;
         for (member, spec) in InstanceContainer::containers(id, &task) {
             let Some(limit) = spec.resources.limits.memory.map(|limit| limit.0) else { continue };
+            // After a migration or a reboot, a finished container has no cgroup.
+            if member.finished(&self.machine).is_some() {
+                continue;
+            }
+
             let cgroup = self.machine.cgroup(&member);
             if cgroup.memory_max()?.is_some_and(|applied| applied <= limit) {
                 continue;

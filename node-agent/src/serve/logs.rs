@@ -83,6 +83,10 @@ fn instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
 /// Whether a container may still write to its log on this node. False once it has migrated away, or
 /// has exited and won't restart.
 fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
+    if member.is_complete(&agent.machine) {
+        return false;
+    }
+
     let id = &member.instance;
     let restart = agent.node.assignment().task(id).map(|task| task.template.restart.clone());
     let state = agent.machine.last_state(member).ok().flatten();

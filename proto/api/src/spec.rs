@@ -171,6 +171,7 @@ structs! {
         init,
         systemd,
         depends_on,
+        restart_policy,
         stdin,
         tty,
         ulimits,

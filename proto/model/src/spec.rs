@@ -447,6 +447,10 @@ pub struct Container {
     /// The sidecars that must be ready before this container starts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub depends_on: Vec<String>,
+    /// A sidecar's own restart mode, in place of the template's. The exit of such a sidecar never
+    /// ends its task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_policy: Option<RestartMode>,
     /// When the image is pulled from its registry.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub image_pull_policy: PullPolicy,
@@ -668,6 +672,17 @@ pub enum RestartMode {
     /// Restart only if the container failed.
     OnFailure,
     Never,
+}
+
+impl RestartMode {
+    /// Whether a container that has exited is restarted.
+    pub fn restarts(self, has_failed: bool) -> bool {
+        match self {
+            RestartMode::Always => true,
+            RestartMode::OnFailure => has_failed,
+            RestartMode::Never => false,
+        }
+    }
 }
 
 /// Whether and how a workload's tasks migrate.

@@ -72,22 +72,47 @@ fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result
 
 fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let node = service.node;
-    let policy = match (node.find("deploy.restart_policy"), node.find("restart")) {
-        (Some(policy), _) => long_restart(policy)?,
-        (None, Some(word)) => short_restart(word)?,
-        (None, None) if spec.text_at("type")? == Some("job") => {
-            node.with_keys(&[("mode", "never")])
-        }
-        // Docker wouldn't restart the container. But Dray stops unhealthy containers, which must
-        // then be restarted.
-        (None, None) if node.find("healthcheck.test").is_some() => {
-            node.with_keys(&[("mode", "always")])
-        }
-        (None, None) => node.with_keys(&[("mode", "onFailure")]),
+    let policy = match written_restart(node)? {
+        Some(policy) => policy,
+        None if spec.text_at("type")? == Some("job") => node.with_keys(&[("mode", "never")]),
+        None => default_restart(node),
     };
     spec.set("template.restart", policy);
 
     Ok(())
+}
+
+/// Gives a sidecar the restart mode of its own Compose service.
+pub(super) fn sidecar_restart(
+    cx: &mut Context<'_>,
+    service: &Service<'_>,
+    container: &mut Node,
+) -> Result {
+    let policy = written_restart(service.node)?.unwrap_or_else(|| default_restart(service.node));
+    container.set("restartPolicy", policy.required("mode")?.clone());
+
+    if let Some(retries) = policy.find("retries") {
+        cx.report.warn(retries, "ignored: the restarts of a sidecar can't be limited");
+    }
+    if let Some(delay) = policy.find("backoff") {
+        cx.report.warn(delay, "ignored: a sidecar has the restart delay of its task");
+    }
+
+    Ok(())
+}
+
+fn written_restart(service: &Node) -> Result<Option<Node>> {
+    match service.find("deploy.restart_policy") {
+        Some(policy) => long_restart(policy).map(Some),
+        None => service.find("restart").map(short_restart).transpose(),
+    }
+}
+
+/// Docker wouldn't restart the container. But Dray stops unhealthy containers, which must then be
+/// restarted.
+fn default_restart(service: &Node) -> Node {
+    let mode = if service.find("healthcheck.test").is_some() { "always" } else { "onFailure" };
+    service.with_keys(&[("mode", mode)])
 }
 
 /// Converts Compose's short `restart` syntax, such as `always` or `on-failure:3`, to a restart

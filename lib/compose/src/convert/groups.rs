@@ -12,17 +12,18 @@ use crate::report::Diagnostics;
 use crate::{DependencyCondition, WorkloadDependency};
 
 /// Compose service keys that apply to the whole task rather than to one container.
-const TASK_LEVEL_KEYS: [&str; 9] = [
-    "restart",
+const TASK_LEVEL_KEYS: [&str; 7] = [
     "scale",
     "stop_signal",
     "stop_grace_period",
     "deploy.mode",
     "deploy.replicas",
     "deploy.placement",
-    "deploy.restart_policy",
     "deploy.update_config",
 ];
+
+/// Compose service keys that apply to a sidecar, but to the whole task for the main container.
+const RESTART_KEYS: [&str; 2] = ["restart", "deploy.restart_policy"];
 
 pub(super) struct ServiceGroup<'a> {
     /// Name of the workload generated for this group of Compose services.
@@ -66,10 +67,6 @@ fn workload_name(service: &str) -> String {
     if name == "node" { "node-service".into() } else { name }
 }
 
-fn restart_mode(spec: &Node) -> Option<&str> {
-    spec.find("template.restart.mode")?.text().ok()
-}
-
 fn must_share_task(service: &Service<'_>, earlier: &Service<'_>) -> bool {
     service.mounts.iter().any(|own| earlier.mounts.iter().any(|other| own.shares_volume(other)))
         || service.dependencies.iter().any(|need| need.shares_task && need.on == earlier.name)
@@ -89,8 +86,9 @@ impl<'a> ServiceGroup<'a> {
         self.members.iter().copied().filter(|service| service.is_active)
     }
 
-    /// Returns the Compose service whose restart, update and placement policies apply to the whole
-    /// workload, or `None` if the active profiles enable none of the workload's services.
+    /// Returns the Compose service whose update and placement policies apply to the whole
+    /// workload, and whose restart policy to its main container. Returns `None` if the active
+    /// profiles enable none of the workload's services.
     pub(super) fn main(&self) -> Option<&'a Service<'a>> {
         primary_service(self.active())
     }
@@ -103,6 +101,12 @@ impl<'a> ServiceGroup<'a> {
     /// start.
     pub(super) fn is_init(&self, service: &Service<'_>) -> bool {
         service.runs_to_completion && !(self.is_job() && self.names().last() == Some(&service.name))
+    }
+
+    /// Whether `service` becomes a sidecar, which has its own restart policy.
+    pub(super) fn is_sidecar(&self, service: &Service<'_>) -> bool {
+        let others = self.containers().into_iter().filter(|other| !self.is_init(other));
+        others.skip(1).any(|other| other.name == service.name)
     }
 
     /// Whether another Compose service in the same task waits for `service` to become healthy.
@@ -139,38 +143,6 @@ impl<'a> ServiceGroup<'a> {
         } else {
             None
         }
-    }
-
-    /// Returns a setup service that can exit without ending the task.
-    fn setup_sidecar(&self) -> Option<&'a Service<'a>> {
-        let mut containers = self.containers().into_iter().filter(|service| !self.is_init(service));
-        if containers.next()?.may_be_setup() {
-            return None;
-        }
-        containers.find(|service| service.may_be_setup())
-    }
-
-    /// Keeps a setup service from running again after it has succeeded. A task has one restart
-    /// policy, so the other containers then also restart only on failure.
-    pub(super) fn run_setup_once(
-        &self,
-        main: &Service<'_>,
-        spec: &mut Node,
-        report: &mut Diagnostics,
-    ) {
-        let Some(setup) = self.setup_sidecar() else { return };
-        if restart_mode(spec) != Some("always") {
-            return;
-        }
-
-        spec.set("template.restart.mode", setup.node.with_text("onFailure"));
-        let warning = format!(
-            "restarts only on failure, so that service {setup} in the same task runs once; to \
-             restart it always, let it depend on {setup} with `condition: \
-             service_completed_successfully`",
-            setup = setup.name
-        );
-        report.warn(main.node.find("restart").unwrap_or(main.node), warning);
     }
 
     /// Returns the dependencies (`depends_on`) of this group of Compose services on other
@@ -220,11 +192,12 @@ impl<'a> ServiceGroup<'a> {
                 "runs as a container of workload/{} because they share a volume or namespace; the \
                  containers share one IP address and cannot listen on the same port", self.name));
 
-            let runs_once = service.may_be_setup() && restart_mode(spec) == Some("onFailure");
-            for key in TASK_LEVEL_KEYS.iter().filter(|_| !service.runs_to_completion) {
-                if runs_once && *key == "restart" {
-                    continue;
-                }
+            if service.runs_to_completion {
+                continue;
+            }
+
+            let restart_keys: &[&str] = if self.is_sidecar(service) { &[] } else { &RESTART_KEYS };
+            for key in TASK_LEVEL_KEYS.iter().chain(restart_keys) {
                 if let Some(own) =
                     service.node.find(key).filter(|own| Some(*own) != main.node.find(key))
                 {

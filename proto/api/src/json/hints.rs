@@ -126,8 +126,6 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("container", "restart", RESTART),
     ("container", "cpuBaseline", "move it into `spec.template`"),
     ("container", "allowRseq", "move it into `securityContext`"),
-    ("container", "restartPolicy", "list a sidecar in `containers`, after the main container; \
-                                    `template.restart` applies to all"),
     ("container", "env_file envFrom", "list each variable: `env: [{ name: A, secret: NAME/KEY \
                                        }]`, or `config: NAME/KEY`"),
     ("container", "deploy", "use `spec.replicas`, `spec.update` and the container's `resources`"),

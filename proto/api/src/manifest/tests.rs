@@ -425,12 +425,10 @@ fn manifest_reference_covers_every_field() {
         }
 
         // Combine the fields of all list items: an env var has only one of value, secret and
-        // config.
-        let list = place.rsplit_once('/').and_then(|(parent, _)| page.pointer(parent)?.as_array());
-        let all = manifests
-            .iter()
-            .filter_map(|page| page.pointer(&place))
-            .chain(list.into_iter().flatten());
+        // config, and only a sidecar has a restart policy.
+        let parent = place.rsplit_once('/').map_or("", |(parent, _)| parent);
+        let items = manifests.iter().filter_map(|page| page.pointer(parent)?.as_array()).flatten();
+        let all = manifests.iter().filter_map(|page| page.pointer(&place)).chain(items);
         let all = all.filter_map(serde_json::Value::as_object);
         let described: BTreeSet<&String> = all.flat_map(serde_json::Map::keys).collect();
 

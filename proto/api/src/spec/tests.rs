@@ -74,6 +74,7 @@ fn container() -> spec::Container {
         init: true,
         systemd: true,
         depends_on: vec!["proxy".into()],
+        restart_policy: Some(spec::RestartMode::Never),
         stdin: true,
         tty: true,
         image_pull_policy: image::PullPolicy::Always,

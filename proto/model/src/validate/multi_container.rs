@@ -33,6 +33,7 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         let found = &mut found.within(template.container_path(i));
         check_dependencies(found, template, i);
         check_rseq(found, template, container);
+        check_restart_policy(found, template, container);
         if container.systemd {
             check_systemd(found, template);
         }
@@ -72,6 +73,22 @@ fn check_rseq(found: &mut Violations<'_>, template: &Template, container: &Conta
         "lets the container take over its node during a migration (docs/security.md), so it must \
          select nodes that accept this risk: add `nodeSelector: { rseq: allowed }`",
     );
+}
+
+fn check_restart_policy(found: &mut Violations<'_>, template: &Template, container: &Container) {
+    if container.restart_policy.is_none() {
+        return;
+    }
+
+    if container.is_init {
+        let problem = "is not allowed on an init container: list a sidecar in `containers`, after \
+                       the main container";
+        found.add("restartPolicy", problem);
+    } else if container.name == template.container().name {
+        let problem = "is not allowed on the main container, whose exit is the task's: use \
+                       `restart: { mode: MODE }` in `template`";
+        found.add("restartPolicy", problem);
+    }
 }
 
 /// Validates a container's `dependsOn` list against the start order: sidecars start in manifest
@@ -191,6 +208,15 @@ mod tests {
             json!({"isInit": true}),
             json!({"dependsOn": ["one"]}),
             &["containers[0].dependsOn[0]"],
+        );
+
+        let once = json!({"restartPolicy": "onFailure"});
+        check(json!({}), once.clone(), &[]);
+        check(once, json!({}), &["containers[0].restartPolicy"]);
+        check(
+            json!({"isInit": true, "restartPolicy": "always"}),
+            json!({}),
+            &["initContainers[0].restartPolicy"],
         );
 
         check(port(80, 8080), port(81, 8081), &[]);

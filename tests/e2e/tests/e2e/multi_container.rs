@@ -393,14 +393,19 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
             )
         };
 
+        let volumes = json!([{"name": "v", "mountPath": "/v", "size": "16Mi"}]);
+        let fields = json!({"volumes": volumes, "restartPolicy": "onFailure"});
+        let setup = script("setup", "echo setup >>/v/starts", fields);
+
         apply(
             cluster,
             "app",
             "always",
-            json!({"containers": [serves("web", 80), serves("worker", 81)]}),
+            json!({"containers": [serves("web", 80), serves("worker", 81), setup]}),
         )?;
 
-        let mut expected = vec!["web", "worker"];
+        // Nothing that follows may run `setup` again.
+        let mut expected = vec!["setup", "web", "worker"];
         let mut restarts = |how: Option<(&str, &str)>, lines: &[&'static str]| {
             if let Some((container, file)) = how {
                 // An exec is rejected while the task is migrating, and may be killed together with
@@ -436,6 +441,14 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
         cluster.restart(&cluster.task("app-0")?.node)?;
         restarts(Some(("worker", "/tmp/sick")), &["worker stops", "worker"])?;
         ensure!(cluster.task("app-0")?.restarts == 5, "{:?}", cluster.task("app-0")?);
+
+        cluster.ctl(&["checkpoint", "create", "app-0", "--name", "app"])?;
+        cluster.ctl(&["checkpoint", "restore", "app", "--wait"])?;
+        restarts(None, &[])?;
+
+        cluster.ctl(&["local", "reboot", &cluster.task("app-0")?.node])?;
+        cluster.up()?;
+        restarts(None, &["web", "worker"])?;
 
         let containers = [serves("web", 80), script("worker", "exit 6", json!({}))];
         let spec = json!({"template": {"terminationGracePeriod": "1s", "containers": containers}});

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use dray_model::spec::Template;
+use dray_model::task::ContainerStatus;
 use dray_model::{Condition, Task, TaskPhase, Workload};
 
 use super::{WorkloadView, describe_failure, revision_failure};
@@ -65,13 +67,10 @@ impl WorkloadView<'_> {
     /// Whether a task is running but unready because one of its containers is waiting to restart.
     fn has_crashed_sidecar(&self, task: &Task) -> bool {
         let Some(template) = self.state.template_of(task) else { return false };
-        let is_init =
-            |name: &str| template.containers.iter().any(|one| one.is_init && one.name == name);
-        let mut down =
-            task.observed.containers.iter().filter(|one| !one.running && one.last_exit.is_some());
+        let mut statuses = task.observed.containers.iter();
         task.observed.phase == TaskPhase::Running
             && task.observed.unready
-            && down.any(|one| !is_init(&one.name))
+            && statuses.any(|status| awaits_restart(template, status))
     }
 
     fn start_failure(&self) -> Option<Condition> {
@@ -150,4 +149,14 @@ fn paused_rollout(workload: &Workload) -> Option<Condition> {
 /// Turns a task's condition into one of its workload, by naming the task in the message.
 fn with_task_name(task: &Task, condition: Condition) -> Condition {
     Condition { message: format!("task/{} {}", task.id, condition.message), ..condition }
+}
+
+/// Whether a container of a running task has exited and will be restarted.
+fn awaits_restart(template: &Template, status: &ContainerStatus) -> bool {
+    let Some(exit) = status.last_exit else { return false };
+    let container = template.containers.iter().find(|one| one.name == status.name);
+    let is_init = container.is_some_and(|one| one.is_init);
+    let mode = container.and_then(|one| one.restart_policy).unwrap_or(template.restart.mode);
+
+    !status.running && !is_init && mode.restarts(!exit.success())
 }

@@ -42,7 +42,10 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
     )
     .unwrap();
 
-    let containers = serde_json::json!([{"name": "main", "image": "web:1"}]);
+    let containers = serde_json::json!([
+        {"name": "main", "image": "web:1"},
+        {"name": "once", "image": "web:1", "restartPolicy": "never"},
+    ]);
     let template = serde_json::json!({"containers": containers, "terminationGracePeriod": "1s"});
     let spec = serde_json::json!({"kind": "service", "replicas": 3, "template": template});
     let spec = Box::new(serde_json::from_value::<WorkloadSpec>(spec).unwrap().with_defaults());
@@ -157,6 +160,26 @@ fn crash_loop_fails_outside_of_a_rollout() {
 
         check(&state, 0, expected);
     }
+}
+
+#[test]
+fn sidecar_that_stays_exited_is_no_crash_loop() {
+    let mut state = with_tasks(&[(2, Running)]);
+    let sidecar = ContainerStatus {
+        name: "once".into(),
+        running: false,
+        ready: false,
+        last_exit: Some(EXIT),
+    };
+
+    state.edit_task(&id(0), |task| {
+        task.observed.restarts = 4;
+        task.observed.unready = true;
+        task.observed.containers = vec![sidecar];
+    });
+    edit_workload(&mut state, |workload| workload.rollout = None);
+
+    check(&state, 0, "false TasksNotReady");
 }
 
 #[test]
