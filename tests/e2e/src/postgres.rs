@@ -77,10 +77,8 @@ pub fn pgbench_script(stage: &impl PostgresClient, flags: &str) -> Result<String
     // pgbench treats SIGALRM as the end of its run time, so each connection finishes its
     // transaction.
     Ok(format!(
-        "rm -f {LOG}*
-        pgbench {host} -c {CONNECTIONS} {flags} -n -j 2 -T 7200 -l --log-prefix={LOG} >/tmp/said 2>&1 & p=$!
-        while [ ! -e /tmp/stop ] && kill -0 $p 2>/dev/null; do sleep 0.2; done
-        kill -ALRM $p; wait $p; code=$?; cat /tmp/said; exit $code"
+        "log={LOG} flags='{host} -c {CONNECTIONS} {flags}'\n{}",
+        include_str!("postgres/pgbench.sh")
     ))
 }
 

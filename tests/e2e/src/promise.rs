@@ -27,23 +27,11 @@ const HOST: &str = "shop.localhost";
 const TIMEOUT: Duration = Duration::from_mins(15);
 
 /// Connects to the client machine once, and echoes.
-const CALLER: &str = r#"
-import socket, sys, time
-while (c := socket.socket()).connect_ex((sys.argv[1], 9000)): time.sleep(0.2)
-while data := c.recv(99): c.sendall(data)
-time.sleep(3600)
-"#;
+const CALLER: &str = include_str!("promise/caller.py");
 
 /// Accepts the caller's connection, and uses it all the time. Prints the longest wait in
 /// milliseconds.
-const CALLED: &str = r#"
-import select, socket, sys, time
-socket.setdefaulttimeout(600); c, _ = socket.create_server(("", 9000)).accept(); print("ready"); n = longest = 0
-while not select.select([sys.stdin], [], [], 0.05)[0]:
-    n, started = n + 1, time.monotonic(); c.sendall(b"%09d" % n); assert c.recv(9) == b"%09d" % n
-    longest = max(longest, time.monotonic() - started)
-print(int(longest * 1000))
-"#;
+const CALLED: &str = include_str!("promise/called.py");
 
 /// Stops a script on the client machine, and returns its result.
 pub type Finish<'a> = Box<dyn FnOnce() -> Result<String> + 'a>;

@@ -209,15 +209,8 @@ fn prepare(machine: &Machine) -> Result<()> {
     // The VM's clock may be minutes behind.
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let script = format!(
-        "set -e\n\
-         date -s @{now}\n\
-         hostnamectl --static set-hostname {name} 2>/dev/null || {{ echo {name} >/etc/hostname; hostname {name}; }}\n\
-         echo '127.0.0.1 localhost {name}' >/etc/hosts\n\
-         printf '[Match]\\nName=eth0\\n[Network]\\nAddress={address}/24\\nLinkLocalAddressing=no\\n' >/etc/systemd/network/eth0.network\n\
-         systemctl enable --now systemd-networkd\n\
-         mkdir -p {MOUNT}\n\
-         echo '/dev/vdb {MOUNT} ext4 ro,nofail 0 0' >>/etc/fstab\n\
-         mount {MOUNT}\n"
+        "now={now} name={name} address={address} mount={MOUNT}\n{}",
+        include_str!("cluster/prepare.sh")
     );
 
     machine.guest().run(&script, LONG_TIMEOUT).map(drop)

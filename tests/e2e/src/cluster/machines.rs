@@ -15,14 +15,7 @@ const SHUT_DOWN: &str = r#"
     python3 -c 'import fcntl, os; fcntl.ioctl(os.open("data", 0), 0x8004587d, bytes([2, 0, 0, 0]))'"#;
 
 /// The loop device is detached with its last mount.
-const MOUNT: &str = r#"
-    umask 077
-    [ -e disk ] || mkfs.ext4 -q -m 0 -J size=16 disk 8G
-    mkdir -p data
-    device=$(losetup --find --show disk)
-    trap 'losetup --detach "$device"' EXIT
-    mount "$device" data
-    chmod 700 data"#;
+const MOUNT: &str = include_str!("machines/mount.sh");
 
 impl Cluster {
     /// Makes every access to a node's disk fail. What wasn't synced is lost.

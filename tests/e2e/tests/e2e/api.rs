@@ -53,25 +53,11 @@ fn users_guide_works_and_revocation_ends_streams() -> Result<()> {
             page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
         let (revocation, setup) = blocks.split_last().context("the page has no commands")?;
 
-        let script = format!(
-            r#"cd $DRAY_LOCAL_DIR; export DRAY_CONFIG=$PWD/config.yaml no_proxy='*'; cp admin/ca.pem .
-            {setup}
-            clusterctl token create alice -o context | clusterctl context import prod -
-            alice() {{ timeout 60 clusterctl --context prod "$@"; }}
-            alice apply -f - <<'END'
-{manifest}
-END
-            alice get tasks; alice describe task/ticker-0; alice top tasks; alice top containers; alice cluster status
-            alice migrate ticker-0 --wait; alice get events -A; alice get tasks -n default || echo denied=$?
-            python -c "import dray; print('python sees', [one.metadata.name for one in dray.connect('prod').list('task')])"
-            alice logs -f ticker-0 >logs & logs=$!
-            alice exec ticker-0 -- sh -c 'echo open; sleep 600' >exec & exec=$!
-            timeout 30 sh -c 'until [ -s logs ] && [ -s exec ]; do sleep 0.1; done'
-            {revocation}
-            wait $logs || echo logs=$?; wait $exec || echo exec=$?"#,
-            setup = setup.concat().replace("192.0.2.1:7000", "$DRAY_SERVER"),
-            manifest = dray_e2e::manifest::shell("ticker", 1, dray_e2e::manifest::COUNTER_SCRIPT),
-        );
+        let manifest = dray_e2e::manifest::shell("ticker", 1, dray_e2e::manifest::COUNTER_SCRIPT);
+        let script = include_str!("api/users.sh")
+            .replace("@SETUP@", &setup.concat().replace("192.0.2.1:7000", "$DRAY_SERVER"))
+            .replace("@MANIFEST@", &manifest)
+            .replace("@REVOCATION@", revocation);
 
         let wanted = [
             "operator:shop",
@@ -108,12 +94,7 @@ fn go_example_works() -> Result<()> {
 #[ignore = "takes minutes: make test-api"]
 fn schemathesis_finds_no_server_error_or_undocumented_response() -> Result<()> {
     with_cluster("api-schemathesis", TWO_NODES, |cluster| {
-        let script = "schema=$PWD/proto/generated/openapi.json; cd $DRAY_LOCAL_DIR
-            no_proxy='*' schemathesis run $schema --url https://$DRAY_SERVER --tls-verify $DRAY_CERT_DIR/ca.pem \
-            --request-cert $DRAY_CERT_DIR/cert.pem --request-cert-key $DRAY_CERT_DIR/key.pem --request-timeout 60 \
-            --checks not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance \
-            --exclude-operation-id-regex '^(Wait|Watch|DeleteNode|RevokeNode|PutUser|DeleteUser)' --phases coverage,fuzzing --max-examples 25 \
-            --suppress-health-check all --generation-with-security-parameters false";
+        let script = include_str!("api/schemathesis.sh");
         Shell::of(cluster)?.run(script).map(drop)
     })
 }
@@ -220,16 +201,7 @@ fn guide(shell: &Shell) -> Result<()> {
 
 /// Nothing listens on the first address, so the client must fail over.
 fn python_takes_plurals_strings_and_dictionaries(cluster: &Cluster, shell: &Shell) -> Result<()> {
-    let script = r#"python - <<'END'
-import dray
-cluster = dray.connect()
-template = {"containers": [{"image": "busybox:1", "args": ["sleep", "600"]}], "stopSignal": "KILL"}
-header = {"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "plain"}}
-cluster.apply({**header, "spec": {"template": template}})
-cluster.wait("workload", "plain")
-print([task.metadata.name for task in cluster.list("tasks")], list(cluster.list("ingresses")))
-print(cluster.exec("plain-0", "echo 'a  b'").stdout)
-END"#;
+    let script = concat!("python - <<'END'\n", include_str!("api/plain_arguments.py"), "END");
     shell.expect(script, &["['plain-0'] []", r"b'a  b\n'"])?;
 
     cluster.ctl(&["delete", "plain"]).map(drop)

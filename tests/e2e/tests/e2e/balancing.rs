@@ -20,15 +20,7 @@ const BURN_CPU_SCRIPT: &str =
     "until [ -e /go ]; do sleep 0.2; done; timeout 300 sh -c 'while :; do :; done'; sleep 9999";
 /// Script that allocates `first` MiB, waits for the file `/go`, then allocates `more` MiB at `rate`
 /// MiB/s.
-const GROW_MEMORY_SCRIPT: &str = "
-import os, sys, time
-first, more, rate = map(int, sys.argv[1:])
-kept = [b'x' * (first << 20)]
-print('started', flush=True)
-while not os.path.exists('/go'): time.sleep(0.1)
-for _ in range(more): kept.append(b'x' * (1 << 20)); time.sleep(1 / rate)
-print('grown', flush=True)
-time.sleep(9999)";
+const GROW_MEMORY_SCRIPT: &str = include_str!("balancing/grow_memory.py");
 
 /// Applies a single-container workload. `spec` and `template` supply additional manifest fields.
 fn apply(

@@ -19,9 +19,7 @@ const PUBLISHES_WIREGUARD: &str = "{apiVersion: dray/v1, kind: Workload, metadat
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Script that runs `wireguard-go`. It first creates `/dev/net/tun`, which some containers lack.
-const WIREGUARD_GO_SCRIPT: &str =
-    "[ -e /dev/net/tun ] || { mkdir -p /dev/net && mknod /dev/net/tun c 10 200; }
-exec wireguard-go -f dray-wg";
+const WIREGUARD_GO_SCRIPT: &str = include_str!("encryption/wireguard_go.sh");
 
 /// Enables encryption on a node. If the kernel lacks WireGuard, starts and returns `wireguard-go`,
 /// which creates the link for the agent.

@@ -15,13 +15,7 @@ const TASK: &str = "files-0";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connects to each of the task's sockets by its path.
-const ASK: &str = "
-import socket
-for home in '/tmp', '/dev/shm', '/data':
-    with socket.socket(socket.AF_UNIX) as server:
-        server.settimeout(20), server.connect(f'{home}/socket')
-        report = server.recv(999)
-print(report.decode())";
+const ASK: &str = include_str!("file_identity/ask.py");
 
 #[derive(Debug, PartialEq, Eq)]
 struct Numbers {
@@ -67,10 +61,7 @@ fn copied_files_keep_their_inodes_and_locks_need_consent() -> Result<()> {
 
 #[test]
 fn target_takes_the_inodes_of_a_layer_that_it_built_differently() -> Result<()> {
-    const RENUMBER: &str = r#"for layer in "$0"/images/layers/*/files; do
-        mount -o remount,rw "$layer"; cd "$layer"; cp -a etc new; rm -r etc; mv new etc
-        python3 -c 'import os; os.setxattr(".", "trusted.dray.inodes", bytes(8))'
-    done"#;
+    const RENUMBER: &str = include_str!("file_identity/renumber.sh");
 
     with_cluster("relayer", TWO_NODES, |cluster| {
         let before = start(cluster)?;

@@ -17,66 +17,18 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Answers everything on the TCP and UDP ports 7000, 7001 and 40000 with the client's address.
 /// Holds a TCP connection and a UDP flow to the client machine, which it only echoes on.
-const SERVER: &str = r#"
-import socket as s, threading, time
-def run(f, *a): threading.Thread(target=f, args=a, daemon=True).start()
-def talk(c, who):
-    while c.recv(99): c.sendall(who[0].encode())
-def tcp(port):
-    l = s.create_server(("", port))
-    while True: run(talk, *l.accept())
-def udp(port):
-    u = s.socket(type=s.SOCK_DGRAM); u.bind(("", port))
-    while True: who = u.recvfrom(9999)[1]; u.sendto(who[0].encode().ljust(2000), who)
-for port in 7000, 7001, 40000: run(tcp, port); run(udp, port)
-def echo(c):
-    while data := c.recv(99): c.send(data)
-while True:
-    try: c = s.create_connection(("10.77.0.200", 9000), 1); break
-    except OSError: time.sleep(0.2)
-c.settimeout(None); run(echo, c)
-u = s.socket(type=s.SOCK_DGRAM); u.connect(("10.77.0.200", 9000)); u.send(b"hello"); run(echo, u)
-time.sleep(3600)
-"#;
+const SERVER: &str = include_str!("floating_ips/server.py");
 
 /// Prints what each `PROTOCOL/PORT` of an address answers to a packet that needs two fragments, or
 /// `closed`.
-const ASK: &str = r#"
-import socket as s, sys
-for protocol, port in (one.split("/") for one in sys.argv[2:]):
-    c = s.socket(type=s.SOCK_STREAM if protocol == "tcp" else s.SOCK_DGRAM); c.settimeout(2)
-    try: c.connect((sys.argv[1], int(port))); c.send(b"?" * (1 if protocol == "tcp" else 2000)); print(c.recv(99).decode().strip(), end=" ")
-    except OSError: print("closed", end=" ")
-"#;
+const ASK: &str = include_str!("floating_ips/ask.py");
 
 /// Uses one connection in each direction all the time. At the end, also uses the task's UDP flow,
 /// which was idle.
-const HOLD: &str = r#"
-import select, socket as s, sys
-u = s.socket(type=s.SOCK_DGRAM); u.bind(("", 9000)); l = s.create_server(("", 9000)); s.setdefaulttimeout(20); l.settimeout(30); u.settimeout(10)
-(outgoing, tcp_from), udp_from = l.accept(), u.recvfrom(99)[1]
-incoming = s.create_connection((sys.argv[1], 7000)); print("ready"); n = 0
-while not select.select([sys.stdin], [], [], 0.005)[0]:
-    n += 1; word = b"%09d" % n
-    outgoing.sendall(word); assert outgoing.recv(9) == word
-    incoming.sendall(b"?"); assert incoming.recv(99) == b"10.77.0.200"
-u.sendto(b"still there?", udp_from); print(tcp_from[0], udp_from[0], u.recv(99).decode())
-"#;
+const HOLD: &str = include_str!("floating_ips/hold.py");
 
 /// Asks by ARP all the time, and prints how many runs of replies from one MAC address there were.
-const WATCH_ARP: &str = r#"
-import select, socket as s, sys
-p = s.socket(s.AF_PACKET, s.SOCK_RAW, s.htons(0x806)); p.bind(("eth0", 0)); own, ip = p.getsockname()[4], s.inet_aton(sys.argv[1])
-request = b"\xff" * 6 + own + bytes.fromhex("08060001080006040001") + own + s.inet_aton("10.77.0.200") + bytes(6) + ip
-owners = []
-while sys.stdin not in (ready := select.select([sys.stdin, p], [], [], 0.02)[0]):
-    if not ready: p.send(request); continue
-    frame = p.recv(99)
-    if frame[28:32] == ip and owners[-1:] != [frame[22:28]]:
-        if not owners: print("ready")
-        owners.append(frame[22:28])
-print(len(owners))
-"#;
+const WATCH_ARP: &str = include_str!("floating_ips/watch_arp.py");
 
 fn server(name: &str, fields: &str) -> String {
     let container = serde_json::json!({

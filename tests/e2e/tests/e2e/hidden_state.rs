@@ -14,16 +14,7 @@ pub(crate) const TASK: &str = "subject-0";
 
 /// `pause` reports a step to the test, and returns when the test resumes the script. A failed
 /// script doesn't exit, so that its error stays in the log.
-const PRELUDE: &str = "
-import ctypes, mmap, os, signal, socket, struct, sys, threading, time
-os.dup2(1, 2)
-sys.excepthook = lambda *error: (sys.__excepthook__(*error), time.sleep(9999))
-libc = ctypes.CDLL(None, use_errno=True)
-def pause(step):
-    print('reached', step)
-    while not os.path.exists('/tmp/resume'): time.sleep(0.02)
-    os.remove('/tmp/resume')
-";
+const PRELUDE: &str = include_str!("hidden_state/prelude.py");
 
 /// Runs a script and `body`, then lets the script run to its end.
 pub(crate) fn with_script(
@@ -230,13 +221,7 @@ fn lucene_lock_outside_of_volumes_blocks() -> Result<()> {
 
 #[test]
 fn tcp_md5_keys_block() -> Result<()> {
-    const SCRIPT: &str = "
-with socket.create_server(('127.0.0.1', 1790)) as listener:
-    key = struct.pack('H2x4s122xH4x80s', socket.AF_INET, bytes([127, 0, 0, 1]), 6, b'secret')
-    listener.setsockopt(socket.IPPROTO_TCP, 14, key)
-    pause('blocked')
-pause('closed')
-";
+    const SCRIPT: &str = include_str!("hidden_state/tcp_md5.py");
 
     with_script("tcp-md5", SCRIPT, |cluster| {
         expect_blocker(cluster, "has a socket with TCP-MD5")?;

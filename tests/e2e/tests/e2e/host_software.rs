@@ -19,18 +19,7 @@ const SERVER: &str =
     "import socket, sys; s = socket.create_server(('', 9000)); print('ready'); sys.stdin.read()";
 
 /// Nothing outside the network namespace is writable.
-const ENTER: &str = r#"
-mount -t tmpfs none "$0/run"
-mount -t tmpfs none "$0/var/lib"
-cp -a "$0/etc" "$0/run/etc"
-mount --bind "$0/run/etc" "$0/etc"
-mount --rbind /dev "$0/dev"
-mount -t sysfs -o ro none "$0/sys"
-mount --bind -o ro "$(findmnt -fnt cgroup2 -o TARGET)" "$0/sys/fs/cgroup"
-mount -t proc none "$0/proc"
-mount --bind "$0/proc/sys/net" "$0/proc/sys/net"
-mount -o remount,bind,ro "$0/proc"
-PATH=/usr/sbin:/usr/bin exec chroot "$0" sh"#;
+const ENTER: &str = include_str!("host_software/enter.sh");
 
 #[test]
 #[ignore = "downloads Debian's packages"]

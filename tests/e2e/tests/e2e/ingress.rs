@@ -15,18 +15,7 @@ use crate::{THREE_NODES, TWO_NODES};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs pebble and a DNS server that resolves every name to the ingress.
-const PEBBLE: &str = r#"
-import json, os, socket, subprocess, sys, time
-os.chdir(sys.argv[1])
-json.dump({"pebble": {"listenAddress": ":14000", "managementListenAddress": ":15000", "certificate": "pebble.crt", "privateKey": "pebble.key",
-    "httpPort": 80, "tlsPort": 443, "domainBlocklist": ["blocked.test"]}}, open("pebble.json", "w"))
-options = dict(stdout=open("pebble.log", "w"), stderr=subprocess.STDOUT, env=dict(os.environ, PEBBLE_VA_NOSLEEP="1", PEBBLE_WFE_NONCEREJECT="0"))
-servers = [subprocess.Popen(["setpriv", "--pdeathsig", "KILL", *line.split()], **options) for line in (
-    "pebble-challtestsrv -defaultIPv4 10.77.0.150 -defaultIPv6= -http01= -https01= -tlsalpn01=", "pebble -config pebble.json -dnsserver 127.0.0.1:8053")]
-while servers[1].poll() is None and socket.socket().connect_ex(("127.0.0.1", 15000)): time.sleep(0.1)
-print("ready"); sys.stdin.read()
-for server in servers: server.kill(); server.wait()
-"#;
+const PEBBLE: &str = include_str!("ingress/pebble.py");
 
 /// Runs curl on the client machine, with every host resolved to the ingress.
 fn curl(cluster: &Cluster, args: &[&str]) -> Result<String> {

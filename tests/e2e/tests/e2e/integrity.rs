@@ -25,17 +25,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Script that keeps writing to private memory, shared memory and its volume, and verifies the
 /// volume. `/tmp/still` never changes.
-const WRITER_SCRIPT: &str = "
-import itertools, mmap, os, time
-open('/tmp/still', 'wb').write(b's' * (3 << 20))
-private, shared, file = bytearray(4 << 20), mmap.mmap(-1, 1 << 20), os.open('/data/file', os.O_RDWR | os.O_CREAT)
-for number in itertools.count(1):
-    word = number.to_bytes(8, 'little')
-    private[:], shared[:] = word * (len(private) // 8), word * (len(shared) // 8)
-    os.pwrite(file, word * 512, number * 4096), os.fdatasync(file), time.sleep(0.02)
-    if number % 10 == 0:
-        written = b''.join(at.to_bytes(8, 'little') * 512 for at in range(number + 1))
-        print('good 0' if os.pread(file, len(written), 0) == written else 'BAD volume')";
+const WRITER_SCRIPT: &str = include_str!("integrity/writer.py");
 
 #[test]
 fn data_loss_is_detected() -> Result<()> {
@@ -91,14 +81,7 @@ fn mappings_at_different_offsets_survive_migration_and_restore() -> Result<()> {
 }
 
 /// Script that maps a sparse memfd privately. Reading the memfd's holes would allocate them.
-const SPARSE_MEMFD_SCRIPT: &str = "
-import mmap, os, time
-file = os.memfd_create('sparse')
-os.ftruncate(file, 1 << 30), os.pwrite(file, b'file', 5 << 20)
-memory = mmap.mmap(file, 1 << 30, mmap.MAP_PRIVATE)
-memory[9 << 20] = 7
-is_right = lambda: memory[5 << 20:(5 << 20) + 4] == b'file' and memory[9 << 20] == 7 and os.fstat(file).st_blocks < 1 << 15
-while True: print('good 0' if is_right() else 'BAD holes'), time.sleep(0.1)";
+const SPARSE_MEMFD_SCRIPT: &str = include_str!("integrity/sparse_memfd.py");
 
 #[test]
 fn verification_leaves_holes_unallocated() -> Result<()> {
@@ -111,13 +94,7 @@ fn verification_leaves_holes_unallocated() -> Result<()> {
 
 /// Script that sets a timer slack, which CRIU loses, and opens a connection, which every checkpoint
 /// restore closes. The closed connection must not count as a difference.
-const TIMER_SLACK_SCRIPT: &str = "
-import ctypes, socket, time
-ctypes.CDLL(None).prctl(29, 1234)
-server = socket.create_server(('', 7000))
-client = socket.create_connection(('127.0.0.1', 7000))
-served = server.accept()[0]
-while True: print('good 0' if ctypes.CDLL(None).prctl(30) == 1234 else 'BAD slack'), time.sleep(0.1)";
+const TIMER_SLACK_SCRIPT: &str = include_str!("integrity/timer_slack.py");
 
 #[test]
 fn restored_checkpoint_is_verified() -> Result<()> {
@@ -301,10 +278,7 @@ fn zero_file_block(cluster: &Cluster, target: &str) -> Result<()> {
 
 /// Makes the kernel silently drop all further block trace records of a node's volume.
 fn stop_tracing(cluster: &Cluster, node: &str) -> Result<()> {
-    const SCRIPT: &str = r#"mount -t tracefs none /sys/kernel/tracing
-        device=$(dirname "$(dirname "$(grep -l "^$1/volumes/" /sys/block/loop*/loop/backing_file)")")
-        filter=$(grep -l "^dev == $((7 << 20 | $(cut -d: -f2 "$device/dev"))) " /sys/kernel/tracing/instances/dray-volume-*/events/block/block_rq_complete/filter)
-        for one in $filter; do echo 0 >"${one%/events/*}/tracing_on"; done; test -n "$filter""#;
+    const SCRIPT: &str = include_str!("integrity/stop_tracing.sh");
 
     let output = Command::new("unshare")
         .args(["-m", "sh", "-c", SCRIPT, "sh"])

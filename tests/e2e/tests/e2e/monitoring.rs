@@ -456,9 +456,7 @@ fn logs_of_tasks_and_daemons_reach_journald() -> Result<()> {
         };
 
         // A local node has its own /run.
-        let start = "mkdir -p /run/systemd/journald.conf.d /run/log/journal
-            printf '[Journal]\\nStorage=volatile\\nReadKMsg=no\\nAudit=\\n' >/run/systemd/journald.conf.d/test.conf
-            exec /lib/systemd/systemd-journald";
+        let start = include_str!("monitoring/journald.sh");
         let journald = Background::spawn(&inside(start)?, Stdio::null())?;
         wait::until_ok("journald", WAIT_TIMEOUT, || {
             output(&mut inside("test -S /run/systemd/journal/socket")?).map(drop)

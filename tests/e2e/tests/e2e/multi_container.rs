@@ -15,9 +15,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Script that requests the page repeatedly over one connection. Once `/tmp/stop` exists, it
 /// requests nginx's status page.
-const CLIENT_SCRIPT: &str = r"until wget -q -O /dev/null http://site/; do sleep 0.2; done
-    ask() { printf 'GET %s HTTP/1.1\r\nHost: site\r\n\r\n' $1; }
-    (until [ -e /tmp/stop ]; do ask /; sleep 0.1; done; ask /status; sleep 9999) | nc site 80";
+const CLIENT_SCRIPT: &str = include_str!("multi_container/client.sh");
 
 /// Returns a busybox container that runs `script`, with `fields` as additional manifest fields.
 fn script(name: &str, script: &str, mut fields: Value) -> Value {

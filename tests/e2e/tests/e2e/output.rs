@@ -15,8 +15,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Script that prints a 6 MB line, left unterminated until `/go` exists, then invalid UTF-8 and
 /// terminal escape sequences, with no final newline.
-const PRINTER_SCRIPT: &str = r"echo step; echo ERROR >&2; sleep 1; printf x; yes ü | head -n 3000000 | tr -d '\n'; touch /begun
-    until [ -e /go ]; do sleep 0.1; done; printf '\377\000\n\033[31mred\033]0;title\007'";
+const PRINTER_SCRIPT: &str = include_str!("output/printer.sh");
 
 #[test]
 fn logs_and_exec_deliver_every_byte() -> Result<()> {

@@ -38,12 +38,7 @@ fn each_connection_keeps_its_own_options() -> Result<()> {
 
 #[test]
 fn note_that_criu_leaves_in_a_new_vdso_is_no_modification() -> Result<()> {
-    const SCRIPT: &str = "
-AT_SYSINFO_EHDR, libc.getauxval.restype = 33, ctypes.c_void_p
-with open('/proc/self/mem', 'wb') as memory:
-    os.pwrite(memory.fileno(), b'CRIUvDSO' + bytes(32), libc.getauxval(AT_SYSINFO_EHDR))
-pause('migratable')
-";
+    const SCRIPT: &str = include_str!("pre_restore/vdso_note.py");
     with_script("pre-noted", SCRIPT, |cluster| migrate_and_verify(cluster, 1))
 }
 
@@ -101,18 +96,7 @@ fn no_write_to_shared_memory_escapes_tracking() -> Result<()> {
 
 #[test]
 fn shared_memory_is_tracked_into_the_freeze() -> Result<()> {
-    const SCRIPT: &str = "
-import itertools, mmap
-fd = os.memfd_create('shared')
-for _ in range(65): os.write(fd, b'1' * (1 << 20))
-memory = mmap.mmap(fd, 0)
-pause('filled')
-os.pwrite(fd, b'x', 1)
-for number in itertools.count():
-    if number and not os.listxattr(fd): break  # No migration is tracking it.
-    memory[0] = number
-    pause(f'changed {number}')
-";
+    const SCRIPT: &str = include_str!("pre_restore/tracked_memfd.py");
 
     if DirtyTracking::detect() != DirtyTracking::WriteProtect {
         return Ok(());
@@ -201,24 +185,8 @@ fn vdso_can_be_replaced_repeatedly() -> Result<()> {
 
 #[test]
 fn sidecars_keep_their_connections_and_locks() -> Result<()> {
-    const MAIN: &str = "
-import fcntl
-locked = open('/tmp/locked', 'w')
-fcntl.flock(locked, fcntl.LOCK_EX)
-sidecar, _ = socket.create_server(('127.0.0.1', 7000)).accept()
-print('reached migratable')
-for number, line in enumerate(sidecar.makefile()):
-    assert int(line) == number
-    time.sleep(0.001)
-    if os.path.exists('/tmp/resume'): break
-os.remove('/tmp/resume')
-assert libc.flock(os.open('/tmp/locked', 0), fcntl.LOCK_EX | fcntl.LOCK_NB) == -1
-";
-    const SIDECAR: &str = "
-import socket, time
-while (main := socket.socket()).connect_ex(('127.0.0.1', 7000)): time.sleep(0.05)
-for number in range(10**6): main.sendall(b'%9999d\\n' % number)
-";
+    const MAIN: &str = include_str!("pre_restore/locking_main.py");
+    const SIDECAR: &str = include_str!("pre_restore/sending_sidecar.py");
 
     let sidecar = serde_json::json!({ "name": "side", "image": "python:3.11", "command": ["/usr/bin/python3", "-c", SIDECAR] });
 
@@ -241,14 +209,7 @@ for number in range(10**6): main.sendall(b'%9999d\\n' % number)
 
 #[test]
 fn overwritten_mapping_is_refused() -> Result<()> {
-    const SCRIPT: &str = "
-mapped = mmap.mmap(os.open(os.__file__, 0), 4, mmap.MAP_PRIVATE)
-os.chmod(os.__file__, 0o600)
-pause('copied up')
-os.write(os.open(os.__file__, os.O_WRONLY), b'new!')
-pause('overwritten')
-assert mapped[:] != b'new!'
-";
+    const SCRIPT: &str = include_str!("pre_restore/overwritten.py");
 
     with_script("pre-overwritten", SCRIPT, |cluster| {
         wait_for_step(cluster, "copied up")?;
@@ -332,12 +293,7 @@ fn criu_takes_over_at_any_point() -> Result<()> {
 #[test]
 fn task_is_not_shown_as_frozen_after_a_fallback() -> Result<()> {
     /// Only the freeze finds the large datagram, and it takes long for the sockets.
-    const SCRIPT: &str = "
-sockets = [socket.socket() for _ in range(900)]
-pair = socket.socketpair(type=socket.SOCK_DGRAM)
-pair[0].send(bytes(99999))
-pause('ready')
-";
+    const SCRIPT: &str = include_str!("pre_restore/large_datagram.py");
 
     with_script("pre-thawed", SCRIPT, |cluster| {
         wait_for_step(cluster, "ready")?;

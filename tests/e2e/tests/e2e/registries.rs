@@ -398,22 +398,10 @@ fn check_tool_interop(cluster: &Cluster, registry: &Registry, dir: &Path) -> Res
     let dockerfile = "FROM base:1 AS wanted\nARG V\nRUN echo $V >/version\nHEALTHCHECK CMD true\nFROM wanted\nRUN false\n";
     std::fs::write(dir.join("context/Dockerfile"), dockerfile)?;
     let script = format!(
-        "export PATH={}:$PATH DRAY_LOCAL_DIR={} CONTAINERS_STORAGE_CONF={here}/storage.conf BUILDAH_ISOLATION=chroot
-        podman='podman --runtime runc --events-backend none --tmpdir {here}/podman'
-        clusterctl image tag {host}/app:1 base:1
-        clusterctl image build -t built:1 --target wanted --build-arg V=two context
-        clusterctl image push built:1 {host}/pushed:1
-        $podman pull --tls-verify=false {host}/pushed:1
-        $podman push --tls-verify=false --format v2s2 {host}/pushed:1 {host}/docker:1
-        clusterctl image pull {host}/docker:1
-        clusterctl image export {host}/docker:1 -o saved.tar
-        skopeo copy --dest-tls-verify=false oci-archive:saved.tar docker://{host}/copied:1
-        $podman rmi --all --force
-        $podman load -i saved.tar
-        clusterctl image import --local {host}/docker:1 --name loaded:1
-        clusterctl image import saved.tar --name again:1",
+        "binaries={} cluster={} here={here} host={host}\n{}",
         built_binaries_dir()?.display(),
         cluster.dir().display(),
+        include_str!("registries/interop.sh"),
     );
     in_netns(&cluster.netns("client")?, || sh(dir, &script))?;
     expect_success(cluster, "image history built:1", "", &["echo $V", "a test"])?;

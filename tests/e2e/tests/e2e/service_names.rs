@@ -16,22 +16,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Script that listens the way Go has since 1.24: with MPTCP if the kernel offers it, otherwise
 /// with TCP.
-const GO_LISTENER: &str = "
-import socket, time
-def listen():
-    try:
-        server = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 262)
-    except OSError:
-        server = socket.socket()
-    server.bind(('', 0))
-    server.listen()
-    return server
-servers = [listen()]
-print('listens', flush=True)
-while True:
-    time.sleep(0.2)
-    servers = [servers[0], listen()]
-";
+const GO_LISTENER: &str = include_str!("service_names/go_listener.py");
 
 #[test]
 fn server_preferring_mptcp_migrates() -> Result<()> {

@@ -51,16 +51,7 @@ fn node_offers_a_path_only_while_the_same_share_is_mounted() -> Result<()> {
 }
 
 /// Holds a lock of its own, and one on the share while the file `wanted` exists there.
-const LOCKER: &str = "
-import fcntl, os, time
-own, shared = open('/own', 'w'), open('/lib/shared/lock', 'w')
-fcntl.flock(own, fcntl.LOCK_EX)
-while True:
-    wanted = os.path.exists('/lib/shared/wanted')
-    fcntl.lockf(shared, fcntl.LOCK_EX if wanted else fcntl.LOCK_UN)
-    print('held' if wanted else 'free', flush=True)
-    time.sleep(0.1)
-";
+const LOCKER: &str = include_str!("shared_paths/locker.py");
 
 #[test]
 fn lock_on_a_shared_path_is_a_named_blocker() -> Result<()> {

@@ -152,25 +152,9 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
 
 /// A server that replies and closes immediately, leaving unsent data in an orphaned socket. On
 /// `SIGUSR1` it opens a Unix connection that is never accepted.
-const EARLY_CLOSE_SERVER: &str = "
-import signal, socket, time
-server, listener, waiting = socket.create_server(('', 7000)), socket.socket(1), socket.socket(1)
-listener.bind('/tmp/socket'), listener.listen()
-signal.signal(signal.SIGUSR1, lambda *_: waiting.connect('/tmp/socket'))
-print('listens')
-with server.accept()[0] as client:
-    client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 200000)
-    client.sendall(bytes(200000))
-print('closed')
-time.sleep(9999)";
+const EARLY_CLOSE_SERVER: &str = include_str!("verification/early_close_server.py");
 
-const SLOW_CLIENT: &str = "
-import socket, time
-server = socket.socket()
-server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 10000)
-server.connect(('SERVER', 7000))
-print('got', sum(time.sleep(0.1) or len(part) for part in iter(lambda: server.recv(2000), b'')))
-time.sleep(9999)";
+const SLOW_CLIENT: &str = include_str!("verification/slow_client.py");
 
 #[test]
 fn ownerless_connections_are_drained_or_reported() -> Result<()> {
@@ -214,15 +198,7 @@ fn ownerless_connections_are_drained_or_reported() -> Result<()> {
 #[test]
 fn rseq_is_available_on_request_and_survives_migration() -> Result<()> {
     // glibc registers an area for each thread, in which the kernel keeps the CPU number.
-    const SCRIPT: &str = "
-import ctypes, os, time
-libc = ctypes.CDLL(None)
-print('size:', ctypes.c_uint.in_dll(libc, '__rseq_size').value > 0)
-while True:
-    for cpu in (cpus := os.sched_getaffinity(0)):
-        os.sched_setaffinity(0, [cpu]), time.sleep(0.05)
-        print('cpu:', libc.sched_getcpu() == cpu)
-    os.sched_setaffinity(0, cpus)";
+    const SCRIPT: &str = include_str!("verification/rseq_area.py");
 
     with_cluster("allow-rseq", TWO_NODES, |cluster| {
         cluster.import("python")?;

@@ -29,11 +29,8 @@ const REDIS: AppSpec<'_> = AppSpec {
 /// prints the number of acknowledged increments.
 fn increment_script(ip: impl std::fmt::Display, connections: u32, each: u32) -> String {
     format!(
-        "n=0; while [ ! -e /tmp/stop ]; do
-            redis-benchmark -h {ip} -c {connections} -n {each} -q INCR load >/tmp/out 2>&1 || {{ cat /tmp/out; exit 1; }}
-            if grep -i error /tmp/out; then exit 1; fi
-            n=$((n + {each}))
-        done; echo $n"
+        "ip={ip} connections={connections} each={each}\n{}",
+        include_str!("databases/increments.sh")
     )
 }
 
@@ -99,15 +96,11 @@ fn migrate_during_saves(redis: AppSpec<'_>, pause_seconds: &str) -> Result<()> {
         let digest = stage.run(&format!("{cli} DEBUG DIGEST"))?;
 
         let saves = format!(
-            "until [ -e /tmp/stop ]; do
-                {cli} BGSAVE | grep -q started || echo 'BGSAVE was refused' >&2
-                while {cli} INFO persistence | grep -q rdb_bgsave_in_progress:1; do sleep 0.2; done
-                {cli} INFO persistence | grep rdb_last_bgsave_status:err >&2
-                sleep {pause_seconds}
-            done"
+            "ip={ip} pause_seconds={pause_seconds}\n{}",
+            include_str!("databases/saves.sh")
         );
         let increments = increment_script(ip, 10, 20_000);
-        let acknowledged = stage.migrate_under_load(&format!("{saves} & {increments}; wait"))?;
+        let acknowledged = stage.migrate_under_load(&format!("({saves}) & {increments}wait"))?;
 
         let counted = stage.run(&format!("{cli} GETDEL load"))?;
         ensure!(
@@ -281,19 +274,8 @@ fn mariadb_with_eight_clients() -> Result<()> {
             INSERT INTO stock SELECT seq, 0, REPEAT('x', 1000) FROM seq_1_to_200000\""
         ))?;
 
-        let queries = "SET @id = FLOOR(1 + RAND() * 200000); UPDATE stock SET sold = sold + 1 \
-                       WHERE id = @id; INSERT INTO log (text) VALUES ('sold')";
-        let slap = format!(
-            "mariadb-slap -h {} -u root --create-schema=shop --no-drop --delimiter=';'",
-            stage.ip()?
-        );
-
-        let acknowledged = stage.migrate_under_load(&format!(
-            "n=0; while [ ! -e /tmp/stop ]; do
-                {slap} --concurrency=8 --number-of-queries=2400 --query=\"{queries}\" >/tmp/out 2>&1 || {{ cat /tmp/out; exit 1; }}
-                n=$((n + 800))
-            done; echo $n"
-        ))?;
+        let sales = format!("ip={}\n{}", stage.ip()?, include_str!("databases/sales.sh"));
+        let acknowledged = stage.migrate_under_load(&sales)?;
 
         let rows = stage.run(&format!("{sql} -e 'SELECT COUNT(*) FROM shop.log'"))?;
         ensure!(rows.trim() == acknowledged.trim(), "{rows} rows, {acknowledged} acknowledged");

@@ -266,15 +266,7 @@ fn haproxy_in_a_chroot() -> Result<()> {
         |stage| {
             let ip = stage.ip()?;
             stage.run_until_ok(&format!("wget -q -O /dev/null http://{ip}:8080"))?;
-            let client = "import http.client, itertools, os, sys
-web = http.client.HTTPConnection(sys.argv[1], 8080)
-web.connect()
-web.auto_open = False
-for count in itertools.takewhile(lambda _: not os.path.exists('/tmp/stop'), itertools.count(2)):
-    web.request('GET', '/')
-    assert int(web.getresponse().read()) == count
-print(count, 'requests')
-";
+            let client = include_str!("servers/haproxy_client.py");
             println!("{}", stage.migrate_under_load(&python(client, ip))?);
 
             Ok(())

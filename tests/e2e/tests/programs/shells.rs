@@ -5,47 +5,15 @@ use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 
 /// Script that passes numbers through four processes and three full pipes. The last process
 /// verifies the sequence.
-const PIPELINE: &str = r#"
-seq 1 1000000000 \
-    | awk '{ print $1, $1 * 2 }' \
-    | sed 's/ /:/' \
-    | awk -F: 'NF != 2 || $1 != NR || $2 != 2 * NR { bad++ } NR % 20000 == 0 { print "lines", NR, "bad", bad + 0; fflush() }'
-"#;
+const PIPELINE: &str = include_str!("shells/pipeline.sh");
 
 /// Script with four loops that constantly fork, wait and leave orphans for init. Each loop verifies
 /// its children's results.
-const FORKS: &str = r#"
-loop() {
-    n=0 bad=0
-    while true; do
-        (exit 7)
-        [ $? = 7 ] || bad=$((bad + 1))
-        [ "$(echo $n | tr 0-9 a-j | tr a-j 0-9)" = $n ] || bad=$((bad + 1))
-        (true &)
-        n=$((n + 1))
-        [ $((n % 20)) != 0 ] || echo "loop $1 forks $n bad $bad"
-    done
-}
-loop 1 & loop 2 & loop 3 &
-loop 4
-"#;
+const FORKS: &str = include_str!("shells/forks.sh");
 
 /// Script with two loops that write to a volume as fast as possible, and verify each file by
 /// reading it back from disk.
-const WRITERS: &str = r#"
-loop() {
-    n=0 bad=0
-    while true; do
-        sum=$(dd if=/dev/urandom bs=64k count=32 2>/dev/null | tee /data/$1 | md5sum)
-        sync /data/$1
-        [ "$(dd if=/data/$1 bs=64k iflag=direct 2>/dev/null | md5sum)" = "$sum" ] || bad=$((bad + 1))
-        n=$((n + 1))
-        echo "loop $1 files $n bad $bad"
-    done
-}
-loop 1 &
-loop 2
-"#;
+const WRITERS: &str = include_str!("shells/writers.sh");
 
 /// Describes a self-checking busybox script that serves no client.
 fn standalone<'a>(name: &'a str, command: &'a [&'a str]) -> AppSpec<'a> {

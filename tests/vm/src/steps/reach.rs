@@ -14,14 +14,7 @@ use crate::steps::{TASK, VmTestEnv, migration_summary, other_than};
 const NEWER_CPU: &str = "Nehalem,+xsave,+xsaveopt,+avx,+avx2,+fma,+f16c,+bmi1,+bmi2,+abm,+movbe";
 
 /// Uses glibc's string and math functions, and OpenSSL's SHA-512, all of which have AVX versions.
-const COMPUTES: &str = "
-import hashlib, itertools, math, time
-compute = lambda: hashlib.sha512(bytes(bytearray(str(math.sin(1) + math.exp(2)).encode() * 999))).digest()
-first = compute()
-for count in itertools.count():
-    assert compute() == first
-    print(count, flush=True), time.sleep(0.5)
-";
+const COMPUTES: &str = include_str!("reach/computes.py");
 
 pub(crate) fn system_container(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.ensure_on()?;

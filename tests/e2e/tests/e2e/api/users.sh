@@ -1,0 +1,16 @@
+# The test replaces the words between at signs.
+cd $DRAY_LOCAL_DIR; export DRAY_CONFIG=$PWD/config.yaml no_proxy='*'; cp admin/ca.pem .
+@SETUP@
+clusterctl token create alice -o context | clusterctl context import prod -
+alice() { timeout 60 clusterctl --context prod "$@"; }
+alice apply -f - <<'END'
+@MANIFEST@
+END
+alice get tasks; alice describe task/ticker-0; alice top tasks; alice top containers; alice cluster status
+alice migrate ticker-0 --wait; alice get events -A; alice get tasks -n default || echo denied=$?
+python -c "import dray; print('python sees', [one.metadata.name for one in dray.connect('prod').list('task')])"
+alice logs -f ticker-0 >logs & logs=$!
+alice exec ticker-0 -- sh -c 'echo open; sleep 600' >exec & exec=$!
+timeout 30 sh -c 'until [ -s logs ] && [ -s exec ]; do sleep 0.1; done'
+@REVOCATION@
+wait $logs || echo logs=$?; wait $exec || echo exec=$?
