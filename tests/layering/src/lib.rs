@@ -263,10 +263,7 @@ mod tests {
                 .map(move |one| format!("{dir}: {one}"))
         };
 
-        // The simulation's one event queue names the messages of every participant, and every
-        // participant uses the queue.
-        let found: Vec<_> =
-            crates().into_iter().filter(|dir| *dir != "tests/sim").flat_map(of_crate).collect();
+        let found: Vec<_> = crates().into_iter().flat_map(of_crate).collect();
         assert!(found.is_empty(), "{}", found.join("\n"));
     }
 

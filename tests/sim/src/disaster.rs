@@ -5,9 +5,9 @@
 use dray_model::Volume;
 use dray_scheduler_core::{Op, RaftReplica};
 
-use crate::check::InvariantViolation;
-use crate::node::number_of;
+use crate::names::number_of;
 use crate::scheduler::Scheduler;
+use crate::violation::InvariantViolation;
 use crate::world::World;
 
 /// How long the operator may need for each step, including the faults that delay it.

@@ -6,69 +6,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
-use std::fmt;
 
 use dray_model::ids::InstanceId;
 
+use crate::events::{Host, SimEvent};
 use crate::failpoints::FaultInjector;
-use crate::faults::Fault;
-use crate::node::{self, FromNode, PeerMessage};
-use crate::operator_errors::SafeguardCounts;
+use crate::messages::Packet;
 use crate::rng::SimRng;
-use crate::scheduler::{self, ToNode};
-use crate::user::{UserRequest, UserResponse};
-
-/// A machine on the simulated network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Host {
-    Scheduler(u64),
-    Node(u64),
-    User,
-}
-
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Host::Scheduler(id) => write!(f, "scheduler-{id}"),
-            Host::Node(id) => write!(f, "node-{id}"),
-            Host::User => write!(f, "user"),
-        }
-    }
-}
-
-/// An event in the simulation's queue.
-#[derive(Debug, Clone)]
-pub enum SimEvent {
-    /// Delivery of a packet to its destination host.
-    Arrives { from: Host, to: Host, packet: Packet },
-    /// A scheduler's timer fires: scheduler ID, process incarnation and timer.
-    Scheduler(u64, u64, scheduler::SchedulerTimer),
-    /// A node's timer fires: node ID, agent incarnation and timer.
-    Node(u64, u64, node::NodeTimer),
-    /// The simulated user takes its next action.
-    User,
-    /// The next random fault is injected or healed.
-    RandomFault,
-    /// A specific, previously scheduled fault is injected or healed.
-    Fault(Fault),
-}
-
-/// A message on the simulated network.
-#[derive(Debug, Clone)]
-pub enum Packet {
-    /// An encoded Raft message between schedulers.
-    Raft(Vec<u8>),
-    /// A message from an agent to a scheduler, with its session ID.
-    Up(u64, Box<FromNode>),
-    /// A message from a scheduler to an agent, with its session ID.
-    Down(u64, Box<ToNode>),
-    /// A message between two agents.
-    Peer(Box<PeerMessage>),
-    /// An API request from the user to a scheduler.
-    Request(Box<UserRequest>),
-    /// A scheduler's response to the user.
-    Response(UserResponse),
-}
 
 /// Network and disk fault rates. Probabilities are in permille.
 #[derive(Debug, Clone, Copy, Default)]
@@ -117,6 +61,30 @@ pub struct ContainerStart {
     pub had_exited: bool,
     /// Whether the container was restored from a checkpoint.
     pub restored: bool,
+}
+
+/// How often each safeguard against operator errors was triggered.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SafeguardCounts {
+    /// Times that a node put the cluster on hold because the leader's log was stale.
+    pub holds: u64,
+    /// Times that a scheduler was quarantined because its data, or the leader's, was a stale
+    /// backup.
+    pub quarantines: u64,
+    /// Agent connections rejected by the leader of a different cluster.
+    pub foreign_calls: u64,
+}
+
+impl SafeguardCounts {
+    /// Adds two sets of counts.
+    #[must_use]
+    pub fn plus(self, other: SafeguardCounts) -> SafeguardCounts {
+        SafeguardCounts {
+            holds: self.holds + other.holds,
+            quarantines: self.quarantines + other.quarantines,
+            foreign_calls: self.foreign_calls + other.foreign_calls,
+        }
+    }
 }
 
 /// One direction of a session.

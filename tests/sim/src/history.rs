@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use porcupine_rs::{Model, Operation, check_operations};
 
-use crate::check::InvariantViolation;
+use crate::violation::InvariantViolation;
 
 /// Calls and returns, numbered in the order in which the user saw them.
 #[derive(Debug, Default)]

@@ -143,3 +143,38 @@ impl Container {
         Some(before)
     }
 }
+
+/// The simulated contents of a volume: the number of times a container has started with it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct VolumeContents(pub u64);
+
+/// A simulated checkpoint file: a container's saved counter and memory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedCheckpoint {
+    /// Digest of the file's contents.
+    pub digest: String,
+    execution_id: u64,
+    counter: u64,
+    memory: Memory,
+}
+
+impl SavedCheckpoint {
+    pub(crate) fn of(container: &Container, digest: String) -> SavedCheckpoint {
+        let Container { execution_id, counter, memory, .. } = *container;
+        SavedCheckpoint { digest, execution_id, counter, memory }
+    }
+
+    /// Restores a container from this checkpoint, under a fresh execution ID that has the
+    /// original's memory write pattern.
+    pub(crate) fn restore(
+        &self,
+        mut fresh: impl FnMut() -> u64,
+        lease_ms: Option<u64>,
+    ) -> Container {
+        let mut life = fresh();
+        while !Container::same_write_pattern(life, self.execution_id) {
+            life = fresh();
+        }
+        Container { counter: self.counter, memory: self.memory, ..Container::new(life, lease_ms) }
+    }
+}

@@ -17,29 +17,34 @@
 
 pub mod check;
 pub mod disaster;
+pub mod events;
 pub mod fabric;
 pub mod failpoints;
-pub mod faults;
 pub mod history;
 pub mod kernel;
 pub mod liveness;
 pub mod load;
-pub mod membership;
+pub mod messages;
+pub mod names;
 pub mod node;
 pub mod operations;
-pub mod operator_errors;
 pub mod replicas;
 pub mod rng;
 pub mod scheduler;
 pub mod tenants;
 pub mod user;
+pub mod violation;
 pub mod world;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub use check::InvariantViolation;
+pub use violation::InvariantViolation;
+use world::operator_errors;
 pub use world::{RunStats, World};
+
+/// Duration of the fault injection phase.
+const FAULT_PHASE_MS: u64 = 60_000;
 
 /// Runs the simulation for one seed to completion.
 ///
@@ -48,13 +53,52 @@ pub use world::{RunStats, World};
 /// events.
 pub fn run(seed: u64, trace: bool) -> Result<RunStats, Box<SeedFailure>> {
     let mut world = World::new(seed, trace);
-    match world.run() {
+    match run_phases(&mut world) {
         Ok(()) => Ok(world.stats()),
         Err(violation) => {
             let at_ms = world.fabric.now_ms;
             Err(Box::new(SeedFailure { seed, at_ms, violation, trace: world.fabric.take_trace() }))
         }
     }
+}
+
+/// Runs the fault injection phase, then waits for convergence. Every third seed continues with
+/// operator errors on the control plane, another third with a restore or a recovery, and the
+/// rest with day-two operations. Fails on the first invariant violation.
+fn run_phases(world: &mut World) -> Result<(), InvariantViolation> {
+    // These seeds never lose the log, and with it the quotas.
+    world.user.has_tenants = world.seed.is_multiple_of(6);
+    world.start();
+    world.run_until(2)?;
+    world.schedulers.get_mut(&1).map_or(Ok(()), |first| first.bootstrap(&mut world.fabric))?;
+
+    let mut backups = Vec::new();
+    for quarter in 1..=4 {
+        world.run_until(FAULT_PHASE_MS * quarter / 4)?;
+        world.operator_errors.back_up_disks(&world.schedulers);
+        backups.extend(disaster::back_up(world));
+    }
+
+    world.stop_faults();
+    world.converge()?;
+    world.user.history.check()?;
+    if world.seed % 3 == 1 {
+        disaster::run(world, backups)?;
+    }
+    if world.seed % 3 == 2 {
+        operations::run(world)?;
+    }
+
+    if world.seed.is_multiple_of(3) {
+        // Let in-flight user requests finish first, because they could legitimately stop tasks.
+        world.user.counter_only = true;
+        world.run_until(world.fabric.now_ms + 1_000)?;
+        world.converge()?;
+        operator_errors::run(world)?;
+        world.converge()?;
+    }
+
+    Ok(())
 }
 
 /// The combined results of running a range of seeds.

@@ -12,7 +12,7 @@ use dray_scheduler_core::place::{TaskRequirements, waiting};
 use dray_scheduler_core::volume_replication::VolumeGroup;
 
 use crate::kernel::ContainerState;
-use crate::node::number_of;
+use crate::names::number_of;
 use crate::world::World;
 
 /// Returns something that the cluster has yet to do.

@@ -20,8 +20,6 @@ mod work;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
-pub use checkpoint_files::SavedCheckpoint;
-pub use disk::{SnapshotPart, VolumeContents};
 use dray_agent_core::fence::{NodeLease, PeerSilence};
 use dray_agent_core::observed::LocalMigration;
 use dray_agent_core::reconcile::{mark_started, reconcile_restarts};
@@ -29,25 +27,25 @@ use dray_agent_core::{
     Instance, InstanceEvent, InstanceStage, ObservedState, StatusReports, reconcile,
 };
 use dray_model::assignment::{
-    Assignment, AssignmentDiff, CheckpointReport, MigrationReport, ReplicaReport, TaskReport,
+    Assignment, AssignmentDiff, CheckpointAssignment, MigrationAssignment, TaskAssignment,
 };
-use dray_model::ids::{CheckpointName, InstanceId, MigrationId, NodeName};
+use dray_model::ids::{CheckpointName, InstanceId, NodeName};
 use dray_model::migration::{DirtyTracking, MigrationStats, Side};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::Labels;
 use dray_model::task::Exit;
 use dray_model::{LogPosition, VolumeDir};
-use dray_scheduler_core::state::HeldNode;
 use lease::LeaderQuery;
-pub use receive::FrozenTask;
-pub use send::TransferRound;
+use receive::IncomingTransfer;
+use send::OutgoingTransfer;
 use session::Session;
-use work::Job;
 
-use crate::fabric::{Fabric, Host, Packet, SimEvent};
-use crate::kernel::{Container, ContainerState, Kernel};
-use crate::user::JOB;
+use crate::events::{Host, NodeTimer, SimEvent};
+use crate::fabric::Fabric;
+use crate::kernel::{Container, ContainerState, Kernel, SavedCheckpoint, VolumeContents};
+use crate::messages::{Packet, PeerMessage};
+use crate::names::{JOB, name};
 
 /// A monotonic clock that is never stepped, but drifts relative to virtual time.
 #[derive(Debug, Clone, Copy)]
@@ -63,111 +61,6 @@ impl DriftingClock {
     pub fn local(self, now_ms: u64) -> u64 {
         self.offset_ms + now_ms * self.rate / 1000
     }
-}
-
-/// A session message from an agent to a scheduler.
-#[derive(Debug, Clone)]
-pub enum FromNode {
-    /// The first message of every session, which registers the node.
-    Hello {
-        node: NodeName,
-        /// The node's capacity, addresses and capabilities.
-        about: Box<NodeInfo>,
-        /// The latest log position that the agent has acted on.
-        seen: Option<LogPosition>,
-        /// Sent once a scheduler has said that the cluster is on hold.
-        report: Option<Box<HeldNode>>,
-    },
-    Heartbeat {
-        /// Sequence number within the session, starting at 1.
-        sequence: u64,
-        /// Generation of the assignment that the agent is following.
-        generation: u64,
-        is_unanswered: bool,
-    },
-    /// Changes in the node's observed state.
-    Report {
-        tasks: Vec<TaskReport>,
-        migrations: Vec<MigrationReport>,
-        checkpoints: Vec<CheckpointReport>,
-        /// Whether `checkpoints` lists every checkpoint file on the node.
-        all_checkpoints: bool,
-        /// Volumes that the agent removed as its assignment requested.
-        discarded_volumes: Vec<VolumeDir>,
-        /// Volume replicas that were updated to a newer snapshot.
-        copies: Vec<ReplicaReport>,
-    },
-}
-
-/// A message between two node agents.
-#[derive(Debug, Clone)]
-pub enum PeerMessage {
-    /// Asks how long ago the peer last had contact with a leader.
-    LeaderQuery {
-        /// Query ID, echoed in the response.
-        query: u64,
-    },
-    /// Reports how long ago the sender last had contact with a leader.
-    LeaderAge {
-        /// ID of the query being answered.
-        query: u64,
-        silence_ms: u64,
-    },
-    /// A pre-copy round: the pages dirtied since the previous round.
-    Pages(TransferRound),
-    /// The final transfer of a migration: the remaining dirty pages and the frozen task's state.
-    Checkpoint { round: TransferRound, frozen: FrozenTask },
-    /// Post-copy request from the target for missing pages.
-    PageRequest {
-        migration: MigrationId,
-        /// Bitmask of the missing pages.
-        pages: u16,
-    },
-    /// The source's response to a post-copy page request.
-    PageResponse {
-        migration: MigrationId,
-        /// Page indexes with their contents, or `None` if the source no longer has the memory.
-        pages: Option<Vec<(usize, u64)>>,
-    },
-    /// Requests a checkpoint file from a node that holds it.
-    FileRequest { name: CheckpointName },
-    /// Delivers a requested checkpoint file.
-    File { name: CheckpointName, saved: SavedCheckpoint },
-    /// A snapshot of a volume consistency group, sent to the node that holds its replica.
-    VolumeSnapshot {
-        /// Wall-clock time at which the snapshot was taken.
-        at_ms: u64,
-        /// One part per volume.
-        parts: Vec<SnapshotPart>,
-    },
-    /// The target's acknowledgment or rejection of a transfer round.
-    Received {
-        /// ID of the transfer stream.
-        stream: u64,
-        round: u32,
-        accepted: bool,
-    },
-}
-
-/// A timer of a simulated node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NodeTimer {
-    /// Maintains the scheduler session: opens one, sends heartbeats, and abandons a silent one.
-    Session,
-    /// Checks whether the lease needs to be extended without a leader.
-    Lease,
-    /// Syncs checkpoint files and volume replicas.
-    SyncFiles,
-    /// The deadline for peers to answer the leader query with this ID.
-    QueryDeadline(u64),
-    /// Runs reconciliation again.
-    Wake,
-    /// Requests the instance's missing post-copy pages.
-    Fetch(InstanceId),
-    /// The instance's job with this number reaches its next step.
-    Work(InstanceId, u64, work::JobStep),
-    /// Starts the agent after a crash or a boot.
-    Start,
 }
 
 /// A simulated machine and its node agent.
@@ -226,6 +119,27 @@ struct Agent {
     held: BTreeSet<InstanceId>,
     /// For each instance, the peer node of its most recent migration.
     peers: BTreeMap<InstanceId, u64>,
+}
+
+/// An action in progress on one instance.
+#[derive(Debug, Clone)]
+struct Job {
+    number: u64,
+    task: JobKind,
+}
+
+/// The action that a job performs, with its state.
+#[derive(Debug, Clone)]
+enum JobKind {
+    Start(TaskAssignment),
+    Stop,
+    Remove,
+    Prepare,
+    Send(MigrationAssignment, Box<OutgoingTransfer>),
+    Take(Box<CheckpointAssignment>),
+    Receive(IncomingTransfer),
+    Release,
+    Thaw,
 }
 
 impl Node {
@@ -565,16 +479,6 @@ impl Node {
             },
         }
     }
-}
-
-/// Returns the name for a node number, such as `node-3`.
-pub fn name(id: u64) -> NodeName {
-    format!("node-{id}").parse().expect("a valid name")
-}
-
-/// Parses the node number from a name such as `node-3`.
-pub fn number_of(name: &NodeName) -> Option<u64> {
-    name.as_str().strip_prefix("node-")?.parse().ok()
 }
 
 /// Returns the number of the node whose agent listens on `address`.

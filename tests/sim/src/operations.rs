@@ -10,16 +10,14 @@ use dray_scheduler_core::command::{MaintenanceChange, Op};
 use dray_scheduler_core::maintenance::{
     self, AgentAnswer, AgentQuestion, MaintenanceAction, Observation,
 };
-pub(crate) use manifests::DAEMON;
 
-use crate::check::InvariantViolation;
 use crate::disaster::request;
-use crate::fabric::Host;
-use crate::faults::{Fault, inject};
+use crate::events::{Fault, Host};
 use crate::liveness;
-use crate::node::{name, number_of};
-use crate::user::workload;
+use crate::names::{DAEMON, name, number_of, workload};
+use crate::violation::InvariantViolation;
 use crate::world::World;
+use crate::world::faults::inject;
 
 const STEP_MS: u64 = 500;
 const OPERATIONS: u32 = 8;

@@ -8,9 +8,11 @@ use dray_model::{Liveness, Volume, VolumeDir, VolumeReplica};
 use dray_scheduler_core::State;
 use dray_scheduler_core::volume_replication::VolumeGroup;
 
-use crate::check::InvariantViolation;
-use crate::node::{Node, VolumeContents, number_of};
+use crate::kernel::VolumeContents;
+use crate::names::number_of;
+use crate::node::Node;
 use crate::user::MAX_LAG;
+use crate::violation::InvariantViolation;
 
 /// Checks volume replicas against the nodes' disks and against the previous state.
 #[derive(Debug, Default)]

@@ -12,7 +12,6 @@ mod sessions;
 use std::collections::BTreeMap;
 
 pub use disk::Disk;
-use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_scheduler_core::admission::Admission;
 use dray_scheduler_core::assignment::CheckpointAssignments;
 use dray_scheduler_core::consensus::{
@@ -26,60 +25,14 @@ use lead::LeaderState;
 pub use operator::machine_of;
 use sessions::Session;
 
-use crate::check::InvariantViolation;
-use crate::fabric::{Fabric, Host, Packet, SimEvent};
-use crate::node::{DriftingClock, FromNode};
-use crate::user::{UserRequest, UserResponse};
+use crate::events::{Host, SchedulerTimer, SimEvent};
+use crate::fabric::Fabric;
+use crate::messages::{FromNode, Packet, ToNode, UserRequest, UserResponse};
+use crate::node::DriftingClock;
+use crate::violation::InvariantViolation;
 
 /// Duration of one Raft tick, in milliseconds.
 const TICK_MS: u64 = 100;
-
-/// A session message from a scheduler to an agent.
-#[derive(Debug, Clone)]
-pub enum ToNode {
-    /// This scheduler can't accept the session; the agent should try the leader.
-    Redirect {
-        /// The leader's ID, if known.
-        leader: Option<u64>,
-    },
-    /// The scheduler has closed the session.
-    Closed,
-    /// The scheduler refuses the session, because the cluster is on hold.
-    OnHold,
-    /// The scheduler has accepted the session.
-    Welcome {
-        /// Heartbeat interval.
-        heartbeat_ms: u64,
-        /// Lease duration.
-        lease_ms: u64,
-    },
-    /// The node's complete assignment.
-    Full(Box<Assignment>),
-    /// Changes since the previous assignment.
-    Diff(Box<AssignmentDiff>),
-    /// Confirms that a heartbeat arrived while this scheduler was the leader.
-    Ack {
-        /// The heartbeat's sequence number.
-        sequence: u64,
-    },
-}
-
-/// A timer of a simulated scheduler.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SchedulerTimer {
-    /// Advances Raft's logical clock.
-    Tick,
-    /// The pending disk write has completed.
-    Persisted,
-    /// Runs one iteration of the leader loop.
-    LeaderLoop,
-    /// The background snapshot write has completed.
-    SnapshotWritten,
-    /// The process resumes after a pause.
-    Resume,
-    /// The process starts.
-    Start,
-}
 
 /// Input that is queued during a disk write or while the process is paused.
 #[derive(Debug)]
@@ -517,7 +470,7 @@ impl Scheduler {
             Some(Proposer::Hello(session)) => self.registered(session, answer.result, fabric),
             Some(Proposer::Hold(node, term)) if answer.result.is_ok() => {
                 fabric.safeguards.holds += 1;
-                self.admission.record_response(term, &crate::node::name(node));
+                self.admission.record_response(term, &crate::names::name(node));
             }
             Some(Proposer::Hold(..)) => {}
             Some(Proposer::Report(session)) => self.reported(session, &answer.result, fabric),

@@ -12,9 +12,9 @@ use dray_model::{CpuMillis, Workload, WorkloadName};
 use dray_scheduler_core::{Op, State};
 use serde_json::json;
 
-use crate::check::InvariantViolation;
+use crate::names::workload;
 use crate::rng::SimRng;
-use crate::user::workload;
+use crate::violation::InvariantViolation;
 
 /// The author of the tenants' commands, who has no role in the whole cluster.
 pub const USER: &str = "tenant";

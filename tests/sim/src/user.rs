@@ -9,54 +9,28 @@ use std::time::Duration;
 
 use dray_model::MigrationReason;
 use dray_model::checkpoint::CheckpointOrigin;
-use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
+use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId};
 use dray_model::job::JobPolicy;
 use dray_model::spec::{
     Labels, MigrationMode, MigrationOverrides, OnTimeout, WorkloadKind, WorkloadSpec,
 };
 use dray_scheduler_core::balance::RebalanceTrigger;
 use dray_scheduler_core::command::{CheckpointRequest, ImportedImage};
-use dray_scheduler_core::{Command, Op, Refusal, Reply, State};
+use dray_scheduler_core::{Command, Op, Reply, State};
 
-use crate::check::InvariantViolation;
-use crate::fabric::{Fabric, Host, Packet, SimEvent};
+use crate::events::{Host, SimEvent};
+use crate::fabric::Fabric;
 use crate::history::History;
-use crate::node::name;
+use crate::messages::{Packet, UserRequest, UserResponse};
+use crate::names::{JOB, name, workload};
 use crate::tenants;
+use crate::violation::InvariantViolation;
 
 /// How long the user waits for a response before retrying on a random scheduler.
 const REQUEST_TIMEOUT_MS: u64 = 1_500;
 
 /// The `maxLag` of replicated volumes. Short, so that some failovers have to wait.
 pub const MAX_LAG: Duration = Duration::from_secs(20);
-
-/// An API request from the simulated user.
-#[derive(Debug, Clone)]
-pub struct UserRequest {
-    /// Request number, echoed in the response.
-    pub number: u64,
-    /// The command to write, or `None` to read the counter.
-    pub command: Option<Command>,
-}
-
-/// A scheduler's response to the simulated user.
-#[derive(Debug, Clone)]
-pub enum UserResponse {
-    /// The scheduler didn't accept the request; retry later or on another scheduler.
-    Unavailable { request: u64 },
-    /// The outcome of a write.
-    Written {
-        request: u64,
-        /// The state machine's reply or refusal; `None` if the outcome is unknown.
-        result: Option<Result<Reply, Refusal>>,
-    },
-    /// The outcome of reading the counter.
-    Read {
-        request: u64,
-        /// The counter's value; `None` if the scheduler couldn't confirm its leadership.
-        value: Option<u64>,
-    },
-}
 
 /// The simulated API client.
 #[derive(Debug)]
@@ -436,10 +410,6 @@ pub fn counter_value(state: &State) -> u64 {
     label.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-pub(crate) fn workload(name: &str) -> WorkloadName {
-    name.parse().expect("a valid name")
-}
-
 fn apply(name: &str, replicas: u32, version: u64, loss: &str) -> Op {
     let mut spec = Box::new(spec(replicas, version, loss));
     if name == "db" {
@@ -453,9 +423,6 @@ fn apply(name: &str, replicas: u32, version: u64, loss: &str) -> Op {
     }
     Op::ApplyWorkload { name: workload(name), labels: Labels::new(), spec }
 }
-
-/// Name of the job workload, whose containers exit successfully on their own.
-pub const JOB: &str = "sums";
 
 /// Returns the operation that applies the job: three completions, two in parallel. Each `version`
 /// starts a new run.

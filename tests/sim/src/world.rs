@@ -1,34 +1,39 @@
 //! The simulated cluster and its main event loop.
 
+pub mod faults;
+mod membership;
+pub mod operator_errors;
+
 use std::collections::BTreeMap;
 
 use dray_model::ids::InstanceId;
 use dray_scheduler_core::liveness::HeartbeatTiming;
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::{ClusterVersion, State};
-
-use crate::check::{InvariantChecker, InvariantViolation, unconverged};
-use crate::fabric::{Fabric, FaultRates, Host, Packet, SimEvent};
-use crate::failpoints::{Injection, InjectionCounts};
-use crate::faults::{
+use faults::{
     FaultProfile, PhaseFault, apply_injection, inject, inject_random, scenario,
     trigger_phase_faults,
 };
-use crate::node::{self, DriftingClock, Node, name};
-use crate::operator_errors::{self, OperatorErrors, SafeguardCounts};
-use crate::rng::SimRng;
-use crate::scheduler::{self, Scheduler};
-use crate::user::{JOB, User};
-use crate::{disaster, membership};
+use operator_errors::OperatorErrors;
 
-/// Duration of the fault injection phase.
-const FAULT_PHASE_MS: u64 = 60_000;
+use crate::check::{InvariantChecker, unconverged};
+use crate::events::{Host, NodeTimer, SchedulerTimer, SimEvent};
+use crate::fabric::{Fabric, FaultRates, SafeguardCounts};
+use crate::failpoints::{Injection, InjectionCounts};
+use crate::messages::Packet;
+use crate::names::{JOB, name};
+use crate::node::{DriftingClock, Node};
+use crate::rng::SimRng;
+use crate::scheduler::Scheduler;
+use crate::user::User;
+use crate::violation::InvariantViolation;
+
 /// Time allowed for the cluster to converge after the faults stop.
 const CONVERGENCE_TIMEOUT_MS: u64 = 150_000;
 
 /// A simulated cluster with its network, user, faults and invariant checker.
 pub struct World {
-    seed: u64,
+    pub(crate) seed: u64,
     /// Virtual time, the RNG and the network.
     pub fabric: Fabric,
     /// Schedulers by ID.
@@ -204,52 +209,14 @@ impl World {
         }
     }
 
-    /// Runs the fault injection phase, then waits for convergence. Every third seed continues with
-    /// operator errors on the control plane, another third with a restore or a recovery, and the
-    /// rest with day-two operations. Fails on the first invariant violation.
-    pub fn run(&mut self) -> Result<(), InvariantViolation> {
-        // These seeds never lose the log, and with it the quotas.
-        self.user.has_tenants = self.seed.is_multiple_of(6);
-        self.start();
-        self.run_until(2)?;
-        self.schedulers.get_mut(&1).map_or(Ok(()), |first| first.bootstrap(&mut self.fabric))?;
-
-        let mut backups = Vec::new();
-        for quarter in 1..=4 {
-            self.run_until(FAULT_PHASE_MS * quarter / 4)?;
-            self.operator_errors.back_up_disks(&self.schedulers);
-            backups.extend(disaster::back_up(self));
-        }
-
-        self.stop_faults();
-        self.converge()?;
-        self.user.history.check()?;
-        if self.seed % 3 == 1 {
-            disaster::run(self, backups)?;
-        }
-        if self.seed % 3 == 2 {
-            crate::operations::run(self)?;
-        }
-
-        if self.seed.is_multiple_of(3) {
-            // Let in-flight user requests finish first, because they could legitimately stop tasks.
-            self.user.counter_only = true;
-            self.run_until(self.fabric.now_ms + 1_000)?;
-            self.converge()?;
-            operator_errors::run(self)?;
-            self.converge()?;
-        }
-
-        Ok(())
-    }
-
-    fn start(&mut self) {
+    /// Schedules the start of all processes, of the user and of the faults.
+    pub(crate) fn start(&mut self) {
         for id in self.schedulers.keys() {
-            self.fabric.after(1, SimEvent::Scheduler(*id, 0, scheduler::SchedulerTimer::Start));
+            self.fabric.after(1, SimEvent::Scheduler(*id, 0, SchedulerTimer::Start));
         }
 
         for id in self.nodes.keys() {
-            self.fabric.after(2_500, SimEvent::Node(*id, 0, node::NodeTimer::Start));
+            self.fabric.after(2_500, SimEvent::Node(*id, 0, NodeTimer::Start));
         }
 
         self.fabric.after(3_000, SimEvent::User);

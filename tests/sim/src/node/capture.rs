@@ -6,9 +6,9 @@ use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::InstanceId;
 
-use super::{Node, SavedCheckpoint};
+use super::Node;
 use crate::fabric::Fabric;
-use crate::kernel::ContainerState;
+use crate::kernel::{ContainerState, SavedCheckpoint};
 
 impl Node {
     pub(super) fn capture(

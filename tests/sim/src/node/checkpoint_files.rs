@@ -5,43 +5,14 @@ use std::collections::BTreeMap;
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::ids::CheckpointName;
 
-use super::{Node, NodeTimer, PeerMessage, number_of_address};
+use super::{Node, number_of_address};
+use crate::events::NodeTimer;
 use crate::fabric::Fabric;
-use crate::kernel::{Container, Memory};
+use crate::kernel::SavedCheckpoint;
+use crate::messages::PeerMessage;
 
 /// Interval between scans for missing checkpoint files.
 const FILE_SYNC_INTERVAL_MS: u64 = 400;
-
-/// A simulated checkpoint file: a container's saved counter and memory.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SavedCheckpoint {
-    /// Digest of the file's contents.
-    pub digest: String,
-    execution_id: u64,
-    counter: u64,
-    memory: Memory,
-}
-
-impl SavedCheckpoint {
-    pub(super) fn of(container: &Container, digest: String) -> SavedCheckpoint {
-        let Container { execution_id, counter, memory, .. } = *container;
-        SavedCheckpoint { digest, execution_id, counter, memory }
-    }
-
-    /// Restores a container from this checkpoint, under a fresh execution ID that has the
-    /// original's memory write pattern.
-    pub(super) fn restore(
-        &self,
-        mut fresh: impl FnMut() -> u64,
-        lease_ms: Option<u64>,
-    ) -> Container {
-        let mut life = fresh();
-        while !Container::same_write_pattern(life, self.execution_id) {
-            life = fresh();
-        }
-        Container { counter: self.counter, memory: self.memory, ..Container::new(life, lease_ms) }
-    }
-}
 
 impl Node {
     pub(super) fn sync_files(&mut self, fabric: &mut Fabric) {

@@ -7,20 +7,11 @@ use dray_model::assignment::{ReplicaReport, ReplicationOutcome, TaskAssignment, 
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
 
-use super::{FromNode, Node, PeerMessage, name, number_of_address};
+use super::{Node, number_of_address};
 use crate::fabric::Fabric;
-
-/// The simulated contents of a volume: the number of times a container has started with it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct VolumeContents(pub u64);
-
-/// One volume's part of a consistency group snapshot.
-#[derive(Debug, Clone)]
-pub struct SnapshotPart {
-    replica: VolumeDir,
-    written: VolumeContents,
-    idle_generation: Option<u64>,
-}
+use crate::kernel::VolumeContents;
+use crate::messages::{FromNode, PeerMessage, SnapshotPart};
+use crate::names::name;
 
 impl Node {
     /// Simulates a starting container's write to its volumes. Returns false if a volume that should

@@ -6,9 +6,12 @@ use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::Side;
 
-use super::{Node, NodeTimer, PeerMessage, exited, number_of};
+use super::{Node, exited};
+use crate::events::NodeTimer;
 use crate::fabric::Fabric;
 use crate::kernel::{ContainerState, PAGES};
+use crate::messages::PeerMessage;
+use crate::names::number_of;
 
 /// Maximum number of pages in one post-copy response.
 const PAGES_PER_RESPONSE: usize = 1;

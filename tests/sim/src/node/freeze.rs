@@ -10,8 +10,8 @@ use dray_agent_core::InstanceEvent;
 use dray_model::ids::InstanceId;
 
 use super::send::TransferPhase;
-use super::work::{Job, JobKind, JobStep};
-use super::{Node, NodeTimer};
+use super::{Job, JobKind, Node};
+use crate::events::{JobStep, NodeTimer};
 use crate::fabric::Fabric;
 use crate::failpoints::Failpoint;
 use crate::kernel::ContainerState;

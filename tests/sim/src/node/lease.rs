@@ -5,8 +5,11 @@ use std::collections::BTreeMap;
 use dray_agent_core::fence::PeerSilence;
 use dray_model::ids::InstanceId;
 
-use super::{Node, NodeTimer, PeerMessage, number_of};
+use super::Node;
+use crate::events::NodeTimer;
 use crate::fabric::Fabric;
+use crate::messages::PeerMessage;
+use crate::names::number_of;
 
 /// A pending query that asks all peers when they last had contact with a leader.
 #[derive(Debug)]

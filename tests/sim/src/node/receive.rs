@@ -5,12 +5,13 @@ use dray_agent_core::{InstanceEvent, InstanceStage};
 use dray_model::ids::InstanceId;
 use dray_model::migration::DirtyTracking;
 
-use super::send::{TRANSFER_TIMEOUT_MS, TransferRound};
-use super::work::{Job, JobKind, JobStep};
-use super::{Node, NodeTimer, PeerMessage, VolumeContents};
+use super::send::TRANSFER_TIMEOUT_MS;
+use super::{Job, JobKind, Node};
+use crate::events::{JobStep, NodeTimer};
 use crate::fabric::Fabric;
 use crate::failpoints::Failpoint;
 use crate::kernel::{Container, ContainerState, PAGES};
+use crate::messages::{FrozenTask, PeerMessage, TransferRound};
 
 /// The target's state of a migration transfer.
 #[derive(Debug, Clone, Default)]
@@ -31,18 +32,6 @@ pub(super) struct ReceivedRound {
     from: u64,
     round: TransferRound,
     last: Option<FrozenTask>,
-}
-
-/// The state of a frozen task, excluding its memory pages, which are sent in rounds.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct FrozenTask {
-    pub execution_id: u64,
-    /// The execution's progress when it was frozen.
-    pub counter: u64,
-    /// Bitmask of the pages left for post-copy.
-    pub missing: u16,
-    /// Contents of the task's volumes, if it has any.
-    pub written: Option<VolumeContents>,
 }
 
 impl Node {

@@ -11,29 +11,18 @@ use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{DirtyTracking, FreezeTrigger, MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationMode, OnTimeout};
 
-use super::receive::FrozenTask;
-use super::work::{Job, JobKind, JobStep};
-use super::{Node, NodeTimer, PeerMessage, number_of};
-use crate::fabric::{Fabric, Host, Packet};
+use super::{Job, JobKind, Node};
+use crate::events::{Host, JobStep, NodeTimer};
+use crate::fabric::Fabric;
 use crate::failpoints::Failpoint;
 use crate::kernel::{ContainerState, Memory};
+use crate::messages::{FrozenTask, Packet, PeerMessage, TransferRound};
+use crate::names::number_of;
 
 /// Bytes of real memory that one simulated page represents.
 const PAGE_BYTES: u64 = 2 << 20;
 /// How long one side of a transfer waits for the other.
 pub(super) const TRANSFER_TIMEOUT_MS: u64 = 5_000;
-
-/// The memory pages sent in one round of a migration.
-#[derive(Debug, Clone)]
-pub struct TransferRound {
-    pub migration: MigrationId,
-    /// Identifies the sending job. A different stream ID means that the transfer started over.
-    pub stream: u64,
-    /// Round number, starting at 1.
-    pub number: u32,
-    /// Page indexes with their contents.
-    pub pages: Vec<(usize, u64)>,
-}
 
 /// The source's state of a migration transfer.
 #[derive(Debug, Clone)]

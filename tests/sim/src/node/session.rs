@@ -10,9 +10,10 @@ use dray_model::ids::CheckpointName;
 use dray_model::volume::StoredVolume;
 use dray_scheduler_core::state::HeldNode;
 
-use super::{FromNode, Node, NodeTimer, next_assignment};
-use crate::fabric::{Fabric, Host, Packet};
-use crate::scheduler::ToNode;
+use super::{Node, next_assignment};
+use crate::events::{Host, NodeTimer};
+use crate::fabric::Fabric;
+use crate::messages::{FromNode, Packet, ToNode};
 
 /// Interval at which the agent checks its session and sends due heartbeats.
 const SESSION_POLL_INTERVAL_MS: u64 = 250;

@@ -6,10 +6,11 @@ use dray_model::ids::InstanceId;
 use dray_model::migration::MigrationStats;
 
 use super::send::TransferPhase;
-use super::work::{Job, JobKind, JobStep};
-use super::{Node, NodeTimer, number_of};
+use super::{Job, JobKind, Node};
+use crate::events::{JobStep, NodeTimer};
 use crate::fabric::Fabric;
 use crate::failpoints::{Failpoint, FaultAction};
+use crate::names::number_of;
 
 /// Error message of a step that an injected fault made fail.
 const INJECTED_FAILURE: &str = "injected failure at failpoint";

@@ -2,65 +2,19 @@
 //! and changes the kernel atomically.
 
 use dray_agent_core::{InstanceAction, InstanceEvent, InstanceStage};
-use dray_model::assignment::{CheckpointAssignment, MigrationAssignment, TaskAssignment};
+use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 
-use super::receive::IncomingTransfer;
 use super::send::{OutgoingTransfer, TransferPhase};
-use super::{Node, NodeTimer, exited, number_of};
+use super::{Job, JobKind, Node, exited};
+use crate::events::{JobStep, NodeTimer};
 use crate::fabric::{ContainerStart, Fabric};
 use crate::failpoints::Failpoint;
 use crate::kernel::{Container, ContainerState};
-use crate::operations::DAEMON;
+use crate::names::{DAEMON, number_of};
 
 /// Interval at which a task committed to this node rechecks for a valid lease.
 const LEASE_RETRY_MS: u64 = 200;
-
-/// An action in progress on one instance.
-#[derive(Debug, Clone)]
-pub(super) struct Job {
-    pub(super) number: u64,
-    pub(super) task: JobKind,
-}
-
-/// The action that a job performs, with its state.
-#[derive(Debug, Clone)]
-pub(super) enum JobKind {
-    Start(TaskAssignment),
-    Stop,
-    Remove,
-    Prepare,
-    Send(MigrationAssignment, Box<OutgoingTransfer>),
-    Take(Box<CheckpointAssignment>),
-    Receive(IncomingTransfer),
-    Release,
-    Thaw,
-}
-
-/// The next step of an agent's background job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JobStep {
-    /// The job's initial delay is over, and its action takes effect.
-    Perform,
-    /// The job reaches a failpoint, where a fault may be injected.
-    At(Failpoint),
-    /// The job continues after a failpoint.
-    Past(Failpoint),
-    /// The checkpoint is unpacked, so the container is restored and started.
-    RestoreCheckpoint,
-    /// The source scans for dirty pages.
-    Scan,
-    /// The source retries the freeze.
-    Freeze,
-    /// The source has finished the dump.
-    Dumped,
-    /// The source reports that the task is frozen.
-    ReportFreeze,
-    /// The deadline expires for the peer to continue after the given round.
-    Timeout(u32),
-    /// The job was asked to cancel.
-    Cancelled,
-}
 
 /// Returns an action's name for the trace.
 pub(super) fn name(action: &InstanceAction) -> &'static str {

@@ -5,12 +5,8 @@ use dray_model::spec::Labels;
 use dray_scheduler_core::command::{ImportedImage, Op};
 use serde_json::{Value, json};
 
-use crate::node::name;
+use crate::names::{DAEMON, name, workload};
 use crate::rng::SimRng;
-use crate::user::workload;
-
-/// The workload that has a task on every node.
-pub(crate) const DAEMON: &str = "logger";
 
 /// Replaces the baseline's workloads.
 pub(super) fn initial(rng: &mut SimRng) -> Vec<Op> {

@@ -8,8 +8,8 @@ use dray_scheduler_core::membership::MembershipChange;
 use dray_scheduler_core::{ClusterVersion, Op, RaftReplica};
 
 use super::{Disk, Proposer, Scheduler};
-use crate::check::InvariantViolation;
 use crate::fabric::Fabric;
+use crate::violation::InvariantViolation;
 
 /// Returns the machine that runs the member with a Raft ID. Each reinstallation adds 3 to a
 /// machine's ID.

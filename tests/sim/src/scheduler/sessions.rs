@@ -11,9 +11,11 @@ use dray_scheduler_core::{
     AffectedNodes, Command, Op, RaftReplica, Reply, assignment, diff_to_send,
 };
 
-use super::{Proposer, Reader, Scheduler, ToNode};
-use crate::fabric::{Fabric, Host, Packet};
-use crate::node::{FromNode, name};
+use super::{Proposer, Reader, Scheduler};
+use crate::events::Host;
+use crate::fabric::Fabric;
+use crate::messages::{FromNode, Packet, ToNode};
+use crate::names::name;
 
 /// With at most this many sessions, each change also verifies that the assignments of supposedly
 /// unaffected nodes are unchanged.

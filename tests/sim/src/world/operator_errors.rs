@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use dray_model::InstanceId;
 use dray_scheduler_core::state::ClusterIdentity;
 
-use crate::check::InvariantViolation;
+use super::World;
 use crate::kernel::ContainerState;
 use crate::node::Node;
 use crate::scheduler::{Disk, Scheduler};
-use crate::world::World;
+use crate::violation::InvariantViolation;
 
 /// State of the operator error phase: the available backups, and the containers that must survive.
 #[derive(Debug, Default)]
@@ -26,30 +26,6 @@ pub struct OperatorErrors {
     /// Node, instance and execution ID of every container at the start of the operator error phase.
     containers: Option<Vec<(u64, InstanceId, u64)>>,
     may_lose_writes: bool,
-}
-
-/// How often each safeguard against operator errors was triggered.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct SafeguardCounts {
-    /// Times that a node put the cluster on hold because the leader's log was stale.
-    pub holds: u64,
-    /// Times that a scheduler was quarantined because its data, or the leader's, was a stale
-    /// backup.
-    pub quarantines: u64,
-    /// Agent connections rejected by the leader of a different cluster.
-    pub foreign_calls: u64,
-}
-
-impl SafeguardCounts {
-    /// Adds two sets of counts.
-    #[must_use]
-    pub fn plus(self, other: SafeguardCounts) -> SafeguardCounts {
-        SafeguardCounts {
-            holds: self.holds + other.holds,
-            quarantines: self.quarantines + other.quarantines,
-            foreign_calls: self.foreign_calls + other.foreign_calls,
-        }
-    }
 }
 
 #[derive(Debug, Clone, Copy)]

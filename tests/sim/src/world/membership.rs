@@ -5,13 +5,13 @@
 use dray_scheduler_core::membership::MembershipChange;
 use dray_scheduler_core::{RaftReplica, State};
 
-use crate::check::InvariantViolation;
-use crate::fabric::Host;
+use super::World;
+use crate::events::Host;
 use crate::scheduler::{Scheduler, machine_of};
-use crate::world::World;
+use crate::violation::InvariantViolation;
 
 /// Takes the next step for each machine. Every step may be lost or refused, and is then repeated.
-pub fn step(world: &mut World) -> Result<(), InvariantViolation> {
+pub(super) fn step(world: &mut World) -> Result<(), InvariantViolation> {
     (1..=3).try_for_each(|machine| step_machine(world, machine))
 }
 

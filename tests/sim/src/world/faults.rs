@@ -5,13 +5,14 @@
 use dray_model::MigrationPhase;
 use dray_scheduler_core::RaftReplica;
 
+use super::World;
 use crate::check::PhaseChange;
-use crate::fabric::{Fabric, FaultRates, Host, SimEvent};
+use crate::events::{Fault, Host, SimEvent};
+use crate::fabric::{Fabric, FaultRates};
 use crate::failpoints::{FaultAction, FiredInjection};
-use crate::node::{name, number_of};
+use crate::names::{name, number_of};
 use crate::rng::SimRng;
 use crate::scheduler::Scheduler;
-use crate::world::World;
 
 /// How often, and which, faults occur in one simulation run.
 #[derive(Debug, Clone, Copy)]
@@ -43,48 +44,6 @@ impl FaultProfile {
             reboots: rng.chance(600),
         }
     }
-}
-
-/// A fault to inject, or the healing of one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
-    /// Heals all network partitions.
-    Heal,
-    /// Partitions a host from all others.
-    Isolate(Host),
-    /// Partitions a host from a random subset of the others.
-    IsolatePartly(Host),
-    /// Drops all packets from the first host to the second.
-    CutOneWay(Host, Host),
-    /// Heals the link between two nodes.
-    HealLink(u64, u64),
-    /// Partitions a scheduler from the other schedulers. Nodes can still reach it.
-    SplitScheduler(u64),
-    /// Partitions this many nodes from all schedulers. The nodes can still reach each other.
-    Orphan(u64),
-    /// Creates a stale leader: partitions the leader and the given node from the other schedulers,
-    /// and pauses the leader for the given milliseconds.
-    Depose(u64, u64),
-    /// Kills a scheduler process.
-    KillScheduler(u64),
-    /// Makes the operator replace a scheduler with a new member.
-    RetireScheduler(u64),
-    /// Kills all schedulers for 8 to 25 seconds.
-    KillSchedulers,
-    /// Pauses a scheduler process for the given milliseconds.
-    PauseScheduler(u64, u64),
-    /// Steps a scheduler's wall clock by the given milliseconds, forward or back.
-    SetClock(u64, i64),
-    /// Kills a node's agent process.
-    KillAgent(u64),
-    /// Fills a node's disk, so that its assignment can't be persisted for the given milliseconds.
-    FillDisk(u64, u64),
-    /// Reboots a node.
-    Reboot(u64),
-    /// Powers off a node, which the user then deletes.
-    PowerOff(u64),
-    /// Makes a random container on the node exit.
-    ExitContainer(u64),
 }
 
 /// A fault that is injected when a migration enters a given phase.
