@@ -151,7 +151,7 @@ impl NodeNetwork {
     ///
     /// # Errors
     /// Fails if a forwarding entry can't be updated or the buffer can't be read. The remaining
-    /// frames are discarded, and the task's MAC may still point at the buffer port.
+    /// frames are discarded, but the kernel takes over the forwarding if it can.
     pub async fn relay_to_node(
         &self,
         incoming: IncomingBuffer,
@@ -160,32 +160,50 @@ impl NodeNetwork {
     ) -> Result<ReleaseStats, PacketBufferError> {
         let IncomingBuffer { buffer, address } = incoming;
         let ended = CancellationToken::new();
-        {
-            let mut relays = self.relays.lock().await;
-            if self.node_of(address).await.is_none() {
-                self.set_endpoint(address, node).await?;
-            }
-            relays.insert(address, ended.clone());
-        }
-
         let tunnel = self.links.tunnel;
         let mut released = ReleaseStats::default();
-        tokio::select! {
-            // Cancel-safe: the relay holds no frame while it waits.
-            Err(error) = buffer.relay(tunnel, &mut released) => return Err(error),
-            () = tokio::time::sleep(duration) => {}
-            () = ended.cancelled() => {}
-        }
+
+        let relayed = match self.register_relay(address, node, &ended).await {
+            Ok(()) => tokio::select! {
+                // Cancel-safe: the relay holds no frame while it waits.
+                Err(error) = buffer.relay(tunnel, &mut released) => Err(error),
+                () = tokio::time::sleep(duration) => Ok(()),
+                () = ended.cancelled() => Ok(()),
+            },
+            Err(error) => Err(error.into()),
+        };
 
         // Hold the lock, so that a task that migrates back now updates the forwarding entry after
         // this relay does.
         let mut relays = self.relays.lock().await;
-        if !ended.is_cancelled() {
-            relays.remove(&address);
-            self.resume_forwarding(address).await?;
-            return buffer.release_more(tunnel, released);
+        if ended.is_cancelled() {
+            relayed?;
+            return buffer.finish(released);
         }
-        buffer.finish(released)
+
+        // Nobody reads the buffer port from now on, so even a failed relay must leave it.
+        relays.remove(&address);
+        let resumed = self.resume_forwarding(address).await;
+        relayed?;
+        resumed?;
+
+        buffer.release_more(tunnel, released)
+    }
+
+    /// Makes a relay cancelable, and gives the tunnel a destination for its frames.
+    async fn register_relay(
+        &self,
+        address: Ipv4Addr,
+        node: Ipv4Addr,
+        ended: &CancellationToken,
+    ) -> Result<(), LinkError> {
+        let mut relays = self.relays.lock().await;
+        relays.insert(address, ended.clone());
+
+        if self.node_of(address).await.is_none() {
+            self.set_endpoint(address, node).await?;
+        }
+        Ok(())
     }
 
     /// Stops forwarding a task's packets to the node it had migrated to, because it is migrating

@@ -3,10 +3,13 @@
 
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dray_network::Mac;
+use dray_network::forwarding::ForwardingPort;
+use dray_network::node::BUFFER_PEER;
+use dray_network::{Mac, PacketBufferError};
 
 use crate::lab::{Container, Lab, assert_delivers, is_blocked, read_bytes, spec, underlay};
 use crate::sys;
@@ -119,6 +122,26 @@ async fn relay_keeps_newer_endpoint_location() {
     tokio::join!(passing_on, moves_on).0.unwrap();
 
     assert_eq!(first.forwarding_tables().await.unwrap().remote[&SERVER].node, underlay(2));
+}
+
+#[tokio::test]
+async fn failed_relay_resumes_forwarding() {
+    let Fixture { lab, client: _client, mut near, far: _far } = setup().await;
+    let source = &lab.nodes[0];
+    let hold = source.prepare_incoming(SERVER).unwrap();
+    source.start_buffering_incoming(&hold).await.unwrap();
+    near.write_all(b"wakes the relay").unwrap();
+
+    // After its interface has been down, the next read of a packet socket fails with `ENETDOWN`.
+    for state in ["down", "up"] {
+        let set = || Command::new("ip").args(["link", "set", BUFFER_PEER, state]).status();
+        assert!(source.namespace().run(set).unwrap().unwrap().success());
+    }
+    let relayed = source.relay_to_node(hold, underlay(1), Duration::from_secs(60)).await;
+    assert!(matches!(relayed, Err(PacketBufferError::Read { .. })), "{relayed:?}");
+
+    let ports = source.forwarding_tables().await.unwrap().ports;
+    assert_eq!(ports[&Mac::of(SERVER)], ForwardingPort::Tunnel);
 }
 
 #[tokio::test]
