@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
+use std::process::ExitStatus;
 use std::sync::atomic::Ordering;
 
 use crate::address::HOST_END_PREFIX;
@@ -26,6 +27,8 @@ pub enum AbortConnectionsError {
     /// `ss` could not be started.
     #[error("failed to run {SS} (install the iproute2 package)")]
     Run(#[source] io::Error),
+    #[error("{SS} failed ({status}): {stderr}")]
+    Failed { status: ExitStatus, stderr: String },
     /// The container's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
@@ -71,20 +74,41 @@ impl NetNs {
     /// milliseconds. Does nothing on a kernel that can't destroy sockets.
     ///
     /// # Errors
-    /// Fails if the namespace can't be entered or `ss` can't be started. The exit status of `ss` is
-    /// ignored.
+    /// Fails if the namespace can't be entered, or if `ss` can't be started or reports an error.
     pub fn abort_connections(
         &self,
         transport: Transport,
         gone: &BTreeSet<Ipv4Addr>,
     ) -> Result<(), AbortConnectionsError> {
-        let gone: Vec<String> = gone.iter().map(|address| format!("dst {address}")).collect();
-        let which = format!("--{}", transport.name());
-        self.run(|| {
-            gone.chunks(SS_ADDRESSES_MAX).try_for_each(|gone| {
-                let ended = tool::run(SS, &["--kill", &which, &gone.join(" or ")], "");
-                ended.map(drop).map_err(AbortConnectionsError::Run)
-            })
-        })?
+        let filters: Vec<String> = gone.iter().map(|address| format!("dst {address}")).collect();
+        for chunk in filters.chunks(SS_ADDRESSES_MAX) {
+            self.run(|| kill_sockets(transport, &chunk.join(" or ")))??;
+        }
+        Ok(())
+    }
+}
+
+fn kill_sockets(transport: Transport, filter: &str) -> Result<(), AbortConnectionsError> {
+    let protocol = format!("--{}", transport.name());
+    let output =
+        tool::run(SS, &["--kill", &protocol, filter], "").map_err(AbortConnectionsError::Run)?;
+
+    // If the kernel refuses to destroy a socket, `ss` says so, but exits with 0.
+    if !output.status.success() || !output.stderr.is_empty() {
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(AbortConnectionsError::Failed { status: output.status, stderr });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_of_ss_is_reported() {
+        let namespace = NetNs::create().unwrap();
+        let killed = namespace.run(|| kill_sockets(Transport::Tcp, "dst 10.88.0.1/99")).unwrap();
+        assert!(matches!(killed, Err(AbortConnectionsError::Failed { .. })), "{killed:?}");
     }
 }

@@ -78,13 +78,22 @@ pub(super) async fn close_departed(
         }
 
         let assignment = node.assignment();
-        let close_all = move |machine: &Machine| {
-            assignment.tasks.values().try_for_each(|task| close_connections(machine, task, &gone))
-        };
-        if let Err(error) = machine.blocking(close_all).await {
+        let closed = machine.blocking(move |machine| close_all(machine, &assignment, &gone)).await;
+        if let Err(error) = closed {
             tracing::warn!("failed to close connections to departed tasks: {error:#}");
         }
     }
+}
+
+/// Tries every task, and returns the last failure.
+fn close_all(machine: &Machine, assignment: &Assignment, gone: &DepartedTasks) -> Result<()> {
+    let mut result = Ok(());
+    for task in assignment.tasks.values() {
+        if let Err(error) = close_connections(machine, task, gone) {
+            result = Err(error);
+        }
+    }
+    result
 }
 
 fn close_connections(machine: &Machine, task: &TaskAssignment, gone: &DepartedTasks) -> Result<()> {
