@@ -50,15 +50,27 @@ fn collect(dir: &OwnedFd, path: &Path, found: &mut Vec<(PathBuf, Vec<i32>)>) -> 
     Ok(())
 }
 
+/// Whatever somebody else removes meanwhile counts as removed.
 fn remove_at(parent: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
-    let remove = || unless_gone(unlinkat(parent, name, AtFlags::REMOVEDIR).map_err(Into::into));
-    remove().or_else(|_has_children_or_processes| {
-        let dir = open_dir(parent, name)?;
-        for child in children(&dir)?.iter() {
-            remove_at(dir.as_fd(), child)?;
-        }
-        remove()
-    })
+    // Most cgroups have no children.
+    if remove_leaf(parent, name).is_ok() {
+        return Ok(());
+    }
+
+    unless_gone(remove_children(parent, name))?;
+    remove_leaf(parent, name)
+}
+
+fn remove_children(parent: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+    let dir = open_dir(parent, name)?;
+    for child in children(&dir)? {
+        remove_at(dir.as_fd(), &child)?;
+    }
+    Ok(())
+}
+
+fn remove_leaf(parent: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+    unless_gone(unlinkat(parent, name, AtFlags::REMOVEDIR).map_err(Into::into))
 }
 
 fn unless_gone(result: io::Result<()>) -> io::Result<()> {
@@ -106,4 +118,37 @@ fn children(dir: &OwnedFd) -> io::Result<Vec<CString>> {
 #[must_use]
 pub fn parse_memory_limit(text: &str) -> Option<u64> {
     text.trim().parse().ok().filter(|bytes| *bytes < 1 << 62)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+    use std::{fs, thread};
+
+    use super::*;
+
+    #[test]
+    fn concurrent_removals_all_succeed() {
+        const REMOVERS: usize = 4;
+        // Like a cgroup, a directory of a tmpfs has a link for each subdirectory.
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let top = dir.path().join("top");
+
+        for _ in 0..500 {
+            for child in 0..8 {
+                fs::create_dir_all(top.join(format!("{child}/a/b"))).unwrap();
+            }
+
+            let start = Barrier::new(REMOVERS);
+            thread::scope(|scope| {
+                for _ in 0..REMOVERS {
+                    scope.spawn(|| {
+                        start.wait();
+                        remove(&top).unwrap();
+                    });
+                }
+            });
+            assert!(!top.exists());
+        }
+    }
 }
