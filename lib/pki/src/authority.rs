@@ -17,7 +17,9 @@ use rcgen::{
 };
 use ring::hmac::{self, HMAC_SHA256};
 
-use crate::tls::{Credentials, CredentialsError, Peer, PublicKey, SERVER_NAME, write_private};
+use crate::tls::{
+    Credentials, CredentialsError, Peer, PublicKey, SERVER_NAME, lock_parent, write_private,
+};
 
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 /// The default lifetime of a daemon's certificate.
@@ -82,14 +84,13 @@ impl ClusterKey {
         ClusterKey::parse(&(self.text() + &new_authority(self.number() + 1)?))
     }
 
-    /// Loads the key from `file`, which is created if it doesn't exist.
+    /// Loads the key from `file`, which is created if it doesn't exist. Concurrent callers get the
+    /// same key.
     ///
     /// # Errors
     /// Fails like [`ClusterKey::save`] and [`ClusterKey::load`]. A malformed file isn't replaced.
     pub fn ensure(file: &Path) -> Result<ClusterKey, AuthorityError> {
-        if !file.exists() {
-            ClusterKey::generate()?.save(file)?;
-        }
+        create_once(file, || Ok(ClusterKey::generate()?.text()))?;
         ClusterKey::load(file)
     }
 
@@ -274,9 +275,7 @@ impl PrivateKey {
     /// Fails if the file can't be created or read, or isn't a private key as PEM. A malformed file
     /// isn't replaced.
     pub fn ensure(file: &Path) -> Result<PrivateKey, AuthorityError> {
-        if !file.exists() {
-            write_private(file, &PrivateKey::generate()?.text())?;
-        }
+        create_once(file, || Ok(PrivateKey::generate()?.text()))?;
         let text = fs::read_to_string(file);
         let key = text.and_then(|text| KeyPair::from_pem(&text).map_err(io::Error::other));
         key.map(PrivateKey)
@@ -330,6 +329,22 @@ fn number_after(earlier: &[Authority]) -> u32 {
 
 fn authority_name(number: u32) -> String {
     format!("dray CA {number}")
+}
+
+/// Writes a new key to `file`, unless that exists or another process is creating it.
+fn create_once(
+    file: &Path,
+    generate: fn() -> Result<String, AuthorityError>,
+) -> Result<(), AuthorityError> {
+    if file.exists() {
+        return Ok(());
+    }
+
+    let _locked = lock_parent(file)?;
+    if !file.exists() {
+        write_private(file, &generate()?)?;
+    }
+    Ok(())
 }
 
 /// Returns the PEM of a new CA's certificate and key.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub use connection::{Connection, PeerCertificate};
 pub(crate) use connection::{HTTP_2, PAGE_STREAM};
 pub use credentials::{CertificateFiles, Credentials, CredentialsError};
-pub(crate) use credentials::{certificates, write_private};
+pub(crate) use credentials::{certificates, lock_parent, write_private};
 use dray_model::NodeName;
 use dray_proto::status::Reason;
 use ring::digest::{SHA256, digest};

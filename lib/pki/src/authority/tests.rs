@@ -69,6 +69,19 @@ fn only_a_scheduler_has_its_dns_names() {
 }
 
 #[test]
+fn concurrent_callers_get_the_same_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("ca/cluster.key");
+
+    let ensure = || ClusterKey::ensure(&file).unwrap().text();
+    let keys = std::thread::scope(|scope| {
+        [(); 8].map(|()| scope.spawn(ensure)).map(|caller| caller.join().unwrap())
+    });
+
+    assert!(keys.iter().all(|key| *key == ensure()));
+}
+
+#[test]
 fn files_are_private_and_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("ca/cluster.key");

@@ -283,10 +283,22 @@ fn write(path: &Path, text: &str) -> Result<(), CredentialsError> {
 
 /// Replaces a file atomically and creates its directory, both for their owner only.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), CredentialsError> {
-    let create = |dir| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    let written = path
-        .parent()
-        .map_or(Ok(()), create)
-        .and_then(|()| replace_file_durably(path, text.as_bytes()));
+    let written = create_parent(path).and_then(|_dir| replace_file_durably(path, text.as_bytes()));
     written.map_err(|cause| CredentialsError::Write { path: path.into(), cause })
+}
+
+/// Locks the directory of `path` until the returned file is closed, so that only one of several
+/// processes finds `path` missing and creates it.
+pub(crate) fn lock_parent(path: &Path) -> Result<fs::File, CredentialsError> {
+    let failed = |cause| CredentialsError::Write { path: path.into(), cause };
+    let dir = create_parent(path).and_then(fs::File::open).map_err(failed)?;
+    dir.lock().map_err(failed)?;
+    Ok(dir)
+}
+
+/// Returns the directory of `path`, which is created for its owner only if it doesn't exist.
+fn create_parent(path: &Path) -> io::Result<&Path> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    Ok(dir)
 }
