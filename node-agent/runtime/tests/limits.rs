@@ -192,6 +192,8 @@ fn cpu_quota_can_change_while_running() {
     let before = bundle.cgroup.cpu_quota().expect("quota");
     assert_eq!(before.quota_us, None);
     bundle.cgroup.set_cpu_quota(CpuQuota::from_millis(100)).expect("lower it");
+    let too_small = CpuQuota { quota_us: Some(1), period_us: 50_000 };
+    bundle.cgroup.set_cpu_quota(too_small).expect_err("the kernel's minimum is 1 ms");
     assert_eq!(bundle.cgroup.cpu_quota().expect("quota").cpu_millis(), Some(100));
     eventually("the container is throttled", || {
         bundle.cgroup.usage().expect("usage").throttled_us > 100_000

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cgroups_rs::MaxValue;
+use dray_migration::chain;
 use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 use serde::{Deserialize, Serialize};
 
@@ -227,16 +228,22 @@ impl Cgroup {
     ///
     /// # Errors
     /// `Missing` without the CPU controller, and `Os` if the kernel rejects the period or the
-    /// quota. The cgroup may then be left without any quota.
+    /// quota. The previous quota then stays in effect.
     pub fn set_cpu_quota(&self, quota: CpuQuota) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Cpu)?;
-        let cpu = hierarchy.cpu();
-        // On v1, each write is validated against the parent cgroup, so lift the quota while the
-        // period changes.
-        cpu.set_cfs_quota(-1)
-            .and_then(|()| cpu.set_cfs_period(quota.period_us))
-            .and_then(|()| cpu.set_cfs_quota(quota.quota_us.map_or(-1, signed)))
-            .map_err(hierarchy.error_mapper())
+        if hierarchy.version == CgroupVersion::V2 {
+            // A single write sets both values.
+            return write_cpu_quota(hierarchy, quota);
+        }
+
+        let previous = self.cpu_quota()?;
+        let written = write_cpu_quota(hierarchy, quota);
+        if written.is_err()
+            && let Err(error) = write_cpu_quota(hierarchy, previous)
+        {
+            tracing::warn!("failed to restore the CPU quota: {}", chain(&error));
+        }
+        written
     }
 
     fn set_cpu_shares(&self, shares: u64) -> Result<(), CgroupError> {
@@ -293,7 +300,7 @@ impl Cgroup {
     ///
     /// # Errors
     /// `Missing` without the memory controller, and `Os` if a write fails, as with `EBUSY` on v1 if
-    /// the usage can't be reduced to `bytes`. Swap may then be left unlimited.
+    /// the usage can't be reduced to `bytes`. The previous swap limit then stays in effect.
     pub fn set_memory_max(&self, bytes: Option<u64>) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Memory)?;
         let memory = hierarchy.memory();
@@ -303,16 +310,23 @@ impl Cgroup {
             CgroupVersion::V2 => ("memory.swap.max", if bytes.is_some() { 0 } else { NO_LIMIT }),
         };
         let bytes = bytes.map_or(NO_LIMIT, signed);
-        if !hierarchy.dir.join(swap_file).exists() {
+        let swap_file = hierarchy.dir.join(swap_file);
+        if !swap_file.exists() {
             return memory.set_limit(bytes).map_err(hierarchy.error_mapper());
         }
 
         // Memory plus swap must never be below the memory limit, so lift it first.
-        memory
+        let previous = read_existing(&swap_file)?;
+        let written = memory
             .set_memswap_limit(NO_LIMIT)
             .and_then(|()| memory.set_limit(bytes))
-            .and_then(|()| memory.set_memswap_limit(swap_max))
-            .map_err(hierarchy.error_mapper())
+            .and_then(|()| memory.set_memswap_limit(swap_max));
+        if written.is_err()
+            && let Err(error) = write_existing(&swap_file, previous.trim())
+        {
+            tracing::warn!("failed to restore the swap limit: {}", chain(&error));
+        }
+        written.map_err(hierarchy.error_mapper())
     }
 
     pub(super) fn require_hierarchy(
@@ -321,6 +335,23 @@ impl Cgroup {
     ) -> Result<&Hierarchy, CgroupError> {
         self.hierarchy(controller).ok_or(CgroupError::Missing { controller })
     }
+}
+
+/// On v1, a failure may leave the cgroup without a quota.
+fn write_cpu_quota(hierarchy: &Hierarchy, quota: CpuQuota) -> Result<(), CgroupError> {
+    let cpu = hierarchy.cpu();
+    let quota_us = quota.quota_us.map_or(NO_LIMIT, signed);
+
+    let written = match hierarchy.version {
+        // Each write is validated against the parent cgroup, so lift the quota while the period
+        // changes.
+        CgroupVersion::V1 => cpu
+            .set_cfs_quota(NO_LIMIT)
+            .and_then(|()| cpu.set_cfs_period(quota.period_us))
+            .and_then(|()| cpu.set_cfs_quota(quota_us)),
+        CgroupVersion::V2 => cpu.set_cfs_quota_and_period(Some(quota_us), Some(quota.period_us)),
+    };
+    written.map_err(hierarchy.error_mapper())
 }
 
 /// Asks the kernel to reduce a v2 cgroup's memory usage to `bytes`, and returns whether it has.
@@ -403,7 +434,11 @@ mod tests {
 
         check(
             CgroupVersion::V1,
-            &[("memory.memsw.limit_in_bytes", "5")],
+            &[
+                ("cpu.cfs_period_us", "7"),
+                ("cpu.cfs_quota_us", "5"),
+                ("memory.memsw.limit_in_bytes", "5"),
+            ],
             &[
                 ("cpu.cfs_period_us", "100000"),
                 ("cpu.cfs_quota_us", "50000"),
@@ -454,6 +489,8 @@ mod tests {
         check(
             CgroupVersion::V1,
             &[
+                ("cpu.cfs_period_us", "7"),
+                ("cpu.cfs_quota_us", "5"),
                 ("memory.memsw.limit_in_bytes", "5"),
                 ("memory.stat", "cache 9\ntotal_rss 2097152\n"),
             ],
@@ -499,6 +536,21 @@ mod tests {
     }
 
     #[test]
+    fn rejected_memory_limit_keeps_swap_limited() {
+        for (version, memory_file, swap_file) in [
+            (CgroupVersion::V1, "memory.limit_in_bytes", "memory.memsw.limit_in_bytes"),
+            (CgroupVersion::V2, "memory.max", "memory.swap.max"),
+        ] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let cgroup = cgroup(dir.path(), version, &[(swap_file, "4096")]);
+            fs::create_dir(dir.path().join(memory_file)).expect("make it unwritable");
+
+            cgroup.set_memory_max(Some(1)).expect_err("the write fails");
+            assert_eq!(fs::read_to_string(dir.path().join(swap_file)).expect("read"), "4096");
+        }
+    }
+
+    #[test]
     fn write_error_names_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let cgroup = cgroup(&dir.path().join("gone"), CgroupVersion::V1, &[]);
@@ -508,7 +560,7 @@ mod tests {
         let path = dir.path().join("gone/pids.max");
         let expected =
             format!("failed to write {}: No such file or directory (os error 2)", path.display());
-        assert_eq!(dray_migration::chain(&error), expected);
+        assert_eq!(chain(&error), expected);
     }
 
     #[test]
