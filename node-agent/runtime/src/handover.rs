@@ -55,14 +55,20 @@ impl Handover {
     /// Allows the target to restore a container, which must have been dumped.
     ///
     /// # Errors
-    /// Fails if the permit can't be written, or the sockets can't be listed or parked. In the
-    /// latter case the permit exists, and [`Self::roll_back`] undoes the renames.
+    /// Fails if the permit can't be read or written, or the sockets can't be listed or parked. In
+    /// the latter case the permit exists, and [`Self::roll_back`] undoes the renames.
     pub fn begin(bundle: Bundle, init: i32) -> io::Result<()> {
-        let handover =
-            Self { bundle, init, suffix: format!(".dray-{:x}", RandomState::new().hash_one(init)) };
-        dray_host::file::replace_file(&handover.own_permit(), &serde_json::to_vec(&handover)?)?;
+        let handover = match Self::of(&Self::permit(&bundle.writable_dir))? {
+            // Sockets may already be parked under its suffix, and the target may hold its lock.
+            Some(begun) if begun.init == init => begun,
+            _ => Self::write_permit(bundle, init)?,
+        };
 
         for (dir, name) in handover.sockets()? {
+            if handover.unparked(&name).is_some() {
+                continue;
+            }
+
             let mut parked = name.clone();
             parked.push(&handover.suffix);
             as_owner(handover.bundle.root_id(), || renameat(&dir, &name, &dir, &parked))?;
@@ -139,6 +145,13 @@ impl Handover {
             std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         fs::remove_file(self.own_permit())
+    }
+
+    fn write_permit(bundle: Bundle, init: i32) -> io::Result<Self> {
+        let suffix = format!(".dray-{:x}", RandomState::new().hash_one(init));
+        let handover = Self { bundle, init, suffix };
+        dray_host::file::replace_file(&handover.own_permit(), &serde_json::to_vec(&handover)?)?;
+        Ok(handover)
     }
 
     /// Removes the names that the target has given to its copies of deleted files.

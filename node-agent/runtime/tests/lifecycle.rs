@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use dray_linux::clock::boot_ms;
 use dray_runtime::{
-    AdoptError, Adopted, ContainerPhase, InstanceId, LogLimits, ProcessHandle, RequestError,
-    ShimEvent,
+    AdoptError, Adopted, ContainerPhase, Handover, InstanceId, LogLimits, ProcessHandle,
+    RequestError, ShimEvent,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -35,6 +35,28 @@ fn signal_reaches_init_and_exit_kills_children() {
     assert!(bundle.cgroup.pids().expect("pids").is_empty(), "the background process is gone too");
 
     assert!(matches!(container.signal(libc::SIGTERM), Err(RequestError::Refused(_))));
+}
+
+#[test]
+fn repeated_handover_can_be_rolled_back() {
+    let node = Node::new();
+    let bundle = node.script("handover@1", "exec syslogd -n -O /dev/null");
+    let container = node.start(&bundle);
+    let init = container.init().expect("query the shim").expect("runs").pid();
+    let socket = PathBuf::from(format!("/proc/{init}/root/dev/log"));
+    eventually("the socket is bound", || socket.exists());
+
+    for _ in 0..2 {
+        Handover::begin(bundle.clone(), init).expect("begin");
+        assert!(!socket.exists(), "the socket should be parked");
+    }
+
+    let handover = Handover::of(&Handover::permit(&bundle.writable_dir)).expect("read the permit");
+    handover.expect("has begun").roll_back().expect("roll back");
+    assert!(socket.exists(), "the socket should have its name back");
+
+    container.kill_all().expect("kill");
+    wait_exit(&container);
 }
 
 #[test]
