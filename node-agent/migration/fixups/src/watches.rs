@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use dray_linux::process::descriptors;
+use dray_linux::process::{descriptors, is_gone};
 use dray_process::freezer::Freezer;
 use dray_process::kernel::stat_device;
 use rustix::fs::{
@@ -24,18 +24,32 @@ use rustix::io::Errno;
 /// memory use, because a container can have any number of directories.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
+/// How often a symlink is followed. openat2(2) fails with `EAGAIN` if anything on the machine is
+/// renamed or mounted while it resolves `..`. That takes microseconds, so a few tries suffice.
+const FOLLOW_ATTEMPTS_MAX: usize = 16;
+
 /// A file's device and inode numbers, in the kernel's `fdinfo` encoding.
 type Inode = (u64, u64);
+
+/// The outcome of a search for inodes.
+#[derive(Default)]
+struct Search {
+    paths: Vec<String>,
+    /// Why a part of the tree couldn't be searched.
+    error: Option<Errno>,
+}
 
 /// Returns the in-container paths of all files that the container's processes watch with inotify.
 /// `root` leads to the container's root directory.
 pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
     let pids = freezer.pids().unwrap_or_default();
-    let watched = distinct(pids.into_iter().flat_map(watched_by));
+    let watched = distinct(pids.into_iter().flat_map(|pid| watched_by(pid).unwrap_or_default()));
     if watched.is_empty() {
         return Vec::new();
     }
-    directory(CWD, root, ResolveFlags::empty()).map(|root| find(&root, watched)).unwrap_or_default()
+
+    let Ok(root) = directory(CWD, root, ResolveFlags::empty()) else { return Vec::new() };
+    find(&root, watched).paths
 }
 
 /// Returns the watched symlinks that lead nowhere. CRIU follows a symlink to restore its watch.
@@ -43,13 +57,14 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
 /// This searches the overlay's `layers`, because listing its `root` would trigger the watches.
 ///
 /// # Errors
-/// Fails if `root` or a layer can't be opened. Watches and subdirectories that can't be read are
-/// skipped.
+/// Fails if the watches, `root` or a part of a layer can't be read. Processes, descriptors and files
+/// that vanish meanwhile are skipped.
 pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec<PathBuf>> {
     let overlay = fdinfo_device(stat(root)?.st_dev);
-    let watched = distinct(
-        pids.iter().flat_map(|pid| watched_by(*pid)).filter(|(device, _)| *device == overlay),
-    );
+    let mut watched = BTreeSet::new();
+    for &pid in pids {
+        watched.extend(watched_by(pid)?.into_iter().filter(|(device, _)| *device == overlay));
+    }
 
     let mut found = Vec::new();
     if watched.is_empty() {
@@ -62,9 +77,13 @@ pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec
         // overlayfs names the layer in the upper half of an inode number.
         let inodes = watched.iter().map(|(_, inode)| (device, inode & 0xffff_ffff)).collect();
 
-        for path in find(&layer, inodes) {
-            let is_symlink = readlinkat(&layer, format!(".{path}"), Vec::new()).is_ok();
-            if is_symlink && leads_nowhere(root, &path)? {
+        let search = find(&layer, inodes);
+        if let Some(errno) = search.error {
+            return Err(errno.into());
+        }
+
+        for path in search.paths {
+            if is_symlink(&layer, &path)? && leads_nowhere(root, &path)? {
                 found.push(path.into());
             }
         }
@@ -72,18 +91,36 @@ pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec
     Ok(found)
 }
 
+fn is_symlink(layer: &OwnedFd, path: &str) -> io::Result<bool> {
+    match readlinkat(layer, format!(".{path}"), Vec::new()) {
+        Ok(_target) => Ok(true),
+        Err(errno) if errno == Errno::INVAL || is_out_of_reach(errno) => Ok(false),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
 fn leads_nowhere(root: &Path, path: &str) -> io::Result<bool> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let root = open(root, flags, Mode::empty())?;
-    let followed = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT);
 
-    Ok(matches!(followed, Err(Errno::NOENT | Errno::NOTDIR)))
+    for _ in 0..FOLLOW_ATTEMPTS_MAX {
+        match openat2(&root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
+            // `EXDEV` means a link in `/proc`, which openat2(2) doesn't follow but CRIU does.
+            Ok(_) | Err(Errno::XDEV) => return Ok(false),
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::NAMETOOLONG) => {
+                return Ok(true);
+            }
+            Err(Errno::AGAIN) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+    Err(Errno::AGAIN.into())
 }
 
 /// Searches a container's root file system for the file with an inode number.
 pub fn path_of(root: &OwnedFd, inode: u64) -> Option<String> {
     let device = statat(root, ".", AtFlags::empty()).ok()?.st_dev;
-    find(root, [(fdinfo_device(device), inode)].into()).pop()
+    find(root, [(fdinfo_device(device), inode)].into()).paths.pop()
 }
 
 fn fdinfo_device(device: u64) -> u64 {
@@ -97,15 +134,21 @@ fn fdinfo_device(device: u64) -> u64 {
 /// fails to parse them.
 #[must_use]
 pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
-    pids.iter().flat_map(|pid| watched_by(*pid)).map(|(device, _)| stat_device(device)).collect()
+    let watched = pids.iter().flat_map(|pid| watched_by(*pid).unwrap_or_default());
+    watched.map(|(device, _)| stat_device(device)).collect()
 }
 
-/// Returns the files that one process watches with inotify.
-fn watched_by(pid: i32) -> BTreeSet<Inode> {
-    let fds = descriptors(pid, |link| link == "anon_inode:inotify").unwrap_or_default();
-    let lists =
-        fds.iter().filter_map(|fd| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).ok());
-    distinct(lists.flat_map(|list| list.lines().filter_map(inode).collect::<Vec<_>>()))
+/// Returns the files that one process watches with inotify: none if it has exited.
+fn watched_by(pid: i32) -> io::Result<BTreeSet<Inode>> {
+    let mut watched = BTreeSet::new();
+    for fd in descriptors(pid, |link| link == "anon_inode:inotify")? {
+        match fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")) {
+            Ok(list) => watched.extend(list.lines().filter_map(inode)),
+            Err(cause) if is_gone(&cause) => {}
+            Err(cause) => return Err(cause),
+        }
+    }
+    Ok(watched)
 }
 
 /// Deduplicates inodes incrementally. Every duplicate of an inotify descriptor lists all watches
@@ -136,20 +179,29 @@ fn directory(at: impl AsFd, path: &Path, resolve: ResolveFlags) -> rustix::io::R
 
 /// Searches the container's root filesystem breadth-first for the paths of the `wanted` inodes,
 /// until all are found.
-fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Vec<String> {
+fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Search {
     let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-    let mut found = Vec::new();
+    let mut search = Search::default();
     let mut next = VecDeque::from([PathBuf::from(".")]);
     let mut pending_bytes = 1;
+
     while let Some(dir) = next.pop_front() {
         pending_bytes -= dir.as_os_str().len();
-        // Skip a directory that has since been removed or is on another mount.
-        let Ok(open) = directory(root, &dir, within) else { continue };
-        for name in names(&open) {
-            let Ok(stat) = statat(&open, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
-            let path = dir.join(&name);
+        let Some(open) = search.check(directory(root, &dir, within)) else { continue };
+        let Some(entries) = search.check(Dir::read_from(&open)) else { continue };
+
+        for entry in entries {
+            let Some(entry) = search.check(entry) else { break };
+            let Ok(name) = entry.file_name().to_str() else { continue };
+            if name == "." || name == ".." {
+                continue;
+            }
+
+            let stat = statat(&open, name, AtFlags::SYMLINK_NOFOLLOW);
+            let Some(stat) = search.check(stat) else { continue };
+            let path = dir.join(name);
             if wanted.remove(&(fdinfo_device(stat.st_dev), stat.st_ino)) {
-                found.extend(path.to_str().map(|path| path.trim_start_matches('.').to_owned()));
+                search.paths.push(path.to_string_lossy().trim_start_matches('.').to_owned());
             }
 
             let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
@@ -164,13 +216,25 @@ fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Vec<String> {
         }
     }
 
-    found
+    search
 }
 
-fn names(dir: &OwnedFd) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = Dir::read_from(dir).into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| Some(PathBuf::from(entry.file_name().to_str().ok()?)));
-    names.filter(|name| name != Path::new(".") && name != Path::new(".."))
+impl Search {
+    /// Returns the value of a step, or remembers why it failed.
+    fn check<T>(&mut self, result: rustix::io::Result<T>) -> Option<T> {
+        if let Err(errno) = &result
+            && !is_out_of_reach(*errno)
+        {
+            self.error.get_or_insert(*errno);
+        }
+        result.ok()
+    }
+}
+
+/// Whether a file has been removed or replaced, is on another mount, or has a path that is too long
+/// for CRIU. In the last case, the dump of a watch on it fails.
+fn is_out_of_reach(errno: Errno) -> bool {
+    matches!(errno, Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV | Errno::NAMETOOLONG)
 }
 
 #[cfg(test)]
@@ -208,11 +272,39 @@ mod tests {
         let device = fs::metadata(&below).unwrap().dev();
         assert!(watched_devices(&[std::process::id().cast_signed()]).contains(&device));
 
-        let own: BTreeSet<Inode> = watched_by(std::process::id().cast_signed());
+        let own: BTreeSet<Inode> = watched_by(std::process::id().cast_signed()).unwrap();
         let watched: BTreeSet<Inode> =
             own.into_iter().filter(|(_, number)| *number == inode).collect();
         assert_eq!(watched.len(), 1);
         let root = directory(CWD, dir.path(), ResolveFlags::empty()).unwrap();
-        assert_eq!(find(&root, watched), ["/a/b"]);
+        assert_eq!(find(&root, watched).paths, ["/a/b"]);
+    }
+
+    #[test]
+    fn finds_watched_symlinks_that_lead_nowhere() {
+        // The inode numbers of a tmpfs have 32 bits, like those of a layer.
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let watching = inotify::init(inotify::CreateFlags::CLOEXEC).unwrap();
+        for (link, target) in [("broken", "missing"), ("loop", "loop"), ("sound", ".")] {
+            let link = dir.path().join(link);
+            std::os::unix::fs::symlink(target, &link).unwrap();
+            let flags = inotify::WatchFlags::ATTRIB | inotify::WatchFlags::DONT_FOLLOW;
+            inotify::add_watch(&watching, &link, flags).unwrap();
+        }
+
+        let exited = i32::MAX;
+        let pids = [exited, std::process::id().cast_signed()];
+        let mut found = dangling(dir.path(), &[dir.path().to_owned()], &pids).unwrap();
+        found.sort();
+        assert_eq!(found, [Path::new("/broken"), Path::new("/loop")]);
+    }
+
+    #[test]
+    fn search_remembers_only_errors_that_hide_files() {
+        let mut search = Search::default();
+        search.check::<()>(Err(Errno::NOENT));
+        assert_eq!(search.error, None);
+        search.check::<()>(Err(Errno::IO));
+        assert_eq!(search.error, Some(Errno::IO));
     }
 }

@@ -1,13 +1,14 @@
 //! Finds files whose users are known to depend on their device and inode numbers, or birth time.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use dray_fixups::locks::{LockEntry, is_lucene_lock};
 use dray_linux::process::{descriptors, duplicate_fd, is_gone, pidfd};
 use dray_process::bounded;
+use rustix::fs::{OFlags, fcntl_getfl};
 
 /// The start of an SQLite database, which is locked only during a transaction
 /// (<https://sqlite.org/fileformat.html>).
@@ -73,6 +74,44 @@ fn path_if_sensitive(pid: i32, fd: i32, devices: &[u64]) -> io::Result<Option<Pa
 fn is_sqlite(pid: i32, fd: i32) -> io::Result<bool> {
     // Opening the file again would break a lease on it.
     let file = File::from(duplicate_fd(pidfd(pid)?, fd)?);
+
+    // SQLite opens a database for reading, and never for direct I/O, which would reject this read.
+    if fcntl_getfl(&file)?.intersects(OFlags::WRONLY | OFlags::PATH | OFlags::DIRECT) {
+        return Ok(false);
+    }
+
     let mut start = [0; SQLITE_HEADER.len()];
-    Ok(file.read_exact_at(&mut start, 0).is_ok() && start == SQLITE_HEADER)
+    match file.read_exact_at(&mut start, 0) {
+        Ok(()) => Ok(start == SQLITE_HEADER),
+        Err(cause) => match cause.kind() {
+            // The file was truncated meanwhile, or its descriptor was reused.
+            ErrorKind::UnexpectedEof | ErrorKind::NotSeekable | ErrorKind::IsADirectory => {
+                Ok(false)
+            }
+            _ => Err(cause),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    fn check(file: &File) -> io::Result<bool> {
+        is_sqlite(std::process::id().cast_signed(), file.as_raw_fd())
+    }
+
+    #[test]
+    fn unreadable_file_is_an_error_but_a_short_one_is_not() {
+        let file = tempfile::tempfile().unwrap();
+        assert!(!check(&file).unwrap());
+        file.write_all_at(&SQLITE_HEADER, 0).unwrap();
+        assert!(check(&file).unwrap());
+
+        // Nothing is mapped at address 0.
+        let error = check(&File::open("/proc/self/mem").unwrap()).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EIO));
+    }
 }
