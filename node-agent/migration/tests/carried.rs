@@ -6,6 +6,7 @@
 #[expect(dead_code, reason = "other tests use more of it")]
 mod fixture;
 mod memory;
+mod serial;
 
 use std::collections::BTreeMap;
 use std::env;

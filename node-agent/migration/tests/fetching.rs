@@ -4,6 +4,7 @@
 
 mod memory;
 mod scenarios;
+mod serial;
 mod subject;
 
 use std::collections::BTreeMap;

@@ -9,6 +9,7 @@
 
 mod memory;
 mod scenarios;
+mod serial;
 mod subject;
 
 use std::env;
