@@ -281,13 +281,11 @@ fn make_dir(path: &Path, mode: u32) -> Result<()> {
 /// Makes `dir` a shared mount, so that later mounts below it propagate to mount namespaces copied
 /// from this one.
 fn share_mounts(dir: &Path) -> Result<()> {
-    let share = || {
-        if !is_mount_point(dir) {
-            mount_bind(dir, dir)?;
-        }
-        mount_change(dir, MountPropagationFlags::SHARED)
-    };
-    share().with_context(|| format!("failed to make {} a shared mount", dir.display()))
+    let failed = || format!("failed to make {} a shared mount", dir.display());
+    if !is_mount_point(dir) {
+        mount_bind(dir, dir).with_context(failed)?;
+    }
+    mount_change(dir, MountPropagationFlags::SHARED).with_context(failed)
 }
 
 /// The machine's cgroup layout: `v1`, `v2` or `hybrid`.

@@ -76,19 +76,23 @@ pub fn open_memory(pid: i32) -> io::Result<File> {
 /// Fails if `/proc/PID/fd` can't be listed, such as with `EACCES`. A link that can't be read is
 /// skipped.
 pub fn descriptors(pid: i32, is_wanted: impl Fn(&Path) -> bool) -> io::Result<Vec<i32>> {
-    let list = || {
-        let mut numbers = Vec::new();
-        for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
-            let entry = entry?;
-            if fs::read_link(entry.path()).is_ok_and(|target| is_wanted(&target)) {
-                numbers
-                    .extend(entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
-            }
-        }
-        Ok(numbers)
-    };
+    match list_descriptors(pid, is_wanted) {
+        Err(cause) if is_gone(&cause) => Ok(Vec::new()),
+        listed => listed,
+    }
+}
 
-    list().or_else(|cause| if is_gone(&cause) { Ok(Vec::new()) } else { Err(cause) })
+fn list_descriptors(pid: i32, is_wanted: impl Fn(&Path) -> bool) -> io::Result<Vec<i32>> {
+    let mut numbers = Vec::new();
+    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+        let entry = entry?;
+        if fs::read_link(entry.path()).is_ok_and(|target| is_wanted(&target))
+            && let Ok(number) = entry.file_name().to_string_lossy().parse()
+        {
+            numbers.push(number);
+        }
+    }
+    Ok(numbers)
 }
 
 /// Whether an error from reading `/proc/PID` means that the process has exited.

@@ -53,13 +53,9 @@ impl ArpMessage {
             _ => return None,
         };
 
-        let host = |at: usize| {
-            Some((
-                Mac(*frame[at..].first_chunk()?),
-                Ipv4Addr::from(*frame[at + 6..].first_chunk::<4>()?),
-            ))
-        };
-        Some(ArpMessage { operation, sender: host(22)?, target: host(32)? })
+        let sender = parse_host(&frame[22..])?;
+        let target = parse_host(&frame[32..])?;
+        Some(ArpMessage { operation, sender, target })
     }
 
     /// Builds the Ethernet frame, ready to send on a packet socket. A request is broadcast.
@@ -80,6 +76,12 @@ impl ArpMessage {
 
         parts.concat()
     }
+}
+
+/// Parses a MAC address and the IP address that follows it.
+fn parse_host(bytes: &[u8]) -> Option<(Mac, Ipv4Addr)> {
+    let (mac, rest) = bytes.split_first_chunk()?;
+    Some((Mac(*mac), Ipv4Addr::from(*rest.first_chunk::<4>()?)))
 }
 
 /// An ARP request within the cluster network.

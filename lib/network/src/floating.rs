@@ -92,21 +92,13 @@ impl NodeNetwork {
     ) -> Result<(), LinkError> {
         let routes = self.netlink.handle().route();
         let listed = self.netlink.route_messages().await?;
-        let is_wanted = |route: &RouteMessage| {
-            route.attributes.iter().any(|attribute| {
-                matches!(
-                    attribute,
-                    RouteAttribute::Destination(RouteAddress::Inet(to)) if wanted.contains_key(to)
-                )
-            })
-        };
 
-        for stale in listed
-            .into_iter()
-            .filter(|route| route.header.protocol == ROUTE_PROTOCOL && !is_wanted(route))
-        {
-            let deleted = ignore_errno(libc::ESRCH, routes.del(stale).execute().await);
-            deleted.map_err(LinkError::of("delete a floating IP's route on", BRIDGE))?;
+        for route in listed {
+            let is_wanted = destination(&route).is_some_and(|to| wanted.contains_key(&to));
+            if route.header.protocol == ROUTE_PROTOCOL && !is_wanted {
+                let deleted = ignore_errno(libc::ESRCH, routes.del(route).execute().await);
+                deleted.map_err(LinkError::of("delete a floating IP's route on", BRIDGE))?;
+            }
         }
 
         for (address, task) in wanted {
@@ -159,6 +151,13 @@ impl NodeNetwork {
             address,
         })
     }
+}
+
+fn destination(route: &RouteMessage) -> Option<Ipv4Addr> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(RouteAddress::Inet(to)) => Some(*to),
+        _ => None,
+    })
 }
 
 impl ArpResponder {

@@ -34,15 +34,7 @@ impl NodeNetwork {
     /// Fails if no raw socket can be opened (`CAP_NET_RAW`) or the request can't be sent, for
     /// example without a route to `peer`. A missing reply is no error.
     pub fn ping(&self, peer: Ipv4Addr) -> io::Result<bool> {
-        let open = || {
-            socket_with(
-                AddressFamily::INET,
-                SocketType::RAW,
-                SocketFlags::CLOEXEC,
-                Some(ipproto::ICMP),
-            )
-        };
-        let socket = UdpSocket::from(self.namespace().run(open).map_err(io::Error::other)??);
+        let socket = self.namespace().run(icmp_socket).map_err(io::Error::other)??;
         socket.connect((peer, 0))?;
         socket.set_read_timeout(Some(PING_TIMEOUT / 10))?;
 
@@ -144,6 +136,12 @@ impl NodeNetwork {
         ]
         .concat()
     }
+}
+
+/// Opens a raw ICMP socket. [`UdpSocket`] only lends it the methods for datagrams.
+fn icmp_socket() -> io::Result<UdpSocket> {
+    let flags = SocketFlags::CLOEXEC;
+    Ok(socket_with(AddressFamily::INET, SocketType::RAW, flags, Some(ipproto::ICMP))?.into())
 }
 
 fn remedy(chains: &str) -> String {

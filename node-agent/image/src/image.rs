@@ -111,22 +111,17 @@ impl Image {
         digest: &Digest,
         mut read: impl FnMut(&Digest) -> io::Result<Vec<u8>>,
     ) -> Result<Self, ImageError> {
-        let mut document = |document, digest: &Digest| {
-            read(digest).map_err(|cause| ImageError::Read {
-                document,
-                digest: digest.clone(),
-                cause,
-            })
-        };
-        let named = document("manifest", digest)?;
+        let named = read_document("manifest", digest, &mut read)?;
         let platform_manifest = parse::<ManifestOrIndex>("manifest", digest, &named)?
             .select_platform(&Platform::host())?;
-        let own = platform_manifest.as_ref().map_or(Ok(named), |platform_manifest| {
-            document("manifest", &platform_manifest.digest)
-        })?;
+        let own = match &platform_manifest {
+            Some(selected) => read_document("manifest", &selected.digest, &mut read)?,
+            None => named,
+        };
         let manifest: ImageManifest = parse("manifest", digest, &own)?;
+
         let config_blob = blob("manifest", digest, manifest.config())?;
-        let bytes = document("configuration", &config_blob.digest)?;
+        let bytes = read_document("configuration", &config_blob.digest, &mut read)?;
         let configuration: ImageConfiguration =
             parse("configuration", &config_blob.digest, &bytes)?;
         let config = ImageConfig::from_oci(&configuration)
@@ -163,6 +158,14 @@ impl Image {
     pub fn size_bytes(&self) -> u64 {
         self.blobs().map(|blob| blob.size).sum()
     }
+}
+
+fn read_document(
+    document: &'static str,
+    digest: &Digest,
+    read: impl FnOnce(&Digest) -> io::Result<Vec<u8>>,
+) -> Result<Vec<u8>, ImageError> {
+    read(digest).map_err(|cause| ImageError::Read { document, digest: digest.clone(), cause })
 }
 
 fn parse<T: DeserializeOwned>(

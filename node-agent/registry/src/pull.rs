@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes};
 use dray_image::{Blob, Digest, ManifestOrIndex};
 use futures::Stream;
 use reqwest::header::{ACCEPT, RANGE};
-use reqwest::{Method, RequestBuilder, Response, StatusCode};
+use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 
 use crate::client::Repository;
 use crate::error::RegistryError;
@@ -78,32 +78,35 @@ impl Repository {
         expected: Option<&Digest>,
     ) -> Result<Vec<u8>, RegistryError> {
         let url = self.url(path)?;
-        let attempt = || async {
-            let response = self
-                .registry
-                .send(Method::GET, &url, |request| request.header(ACCEPT, accept))
-                .await?;
-            if header(&response, "content-type")
-                .is_some_and(|format| format.contains("distribution.manifest.v1+"))
-            {
-                let why = "the image uses Docker's obsolete schema 1 format; convert it with \
-                           `skopeo copy --format oci`";
-                return Err(RegistryError::Malformed(why.into()));
-            }
+        self.registry.with_retries(|| self.try_fetch_verified(&url, accept, expected)).await
+    }
 
-            let promised =
-                header(&response, "docker-content-digest").and_then(|text| text.parse().ok());
-            let bytes = body(response).await?;
-            let actual = Digest::of(&bytes);
-            match expected.cloned().or(promised) {
-                Some(expected) if expected != actual => {
-                    Err(RegistryError::Mismatch { expected, actual })
-                }
-                Some(_) | None => Ok(bytes),
-            }
-        };
+    async fn try_fetch_verified(
+        &self,
+        url: &Url,
+        accept: &str,
+        expected: Option<&Digest>,
+    ) -> Result<Vec<u8>, RegistryError> {
+        let response =
+            self.registry.send(Method::GET, url, |request| request.header(ACCEPT, accept)).await?;
+        if header(&response, "content-type")
+            .is_some_and(|format| format.contains("distribution.manifest.v1+"))
+        {
+            let why = "the image uses Docker's obsolete schema 1 format; convert it with \
+                       `skopeo copy --format oci`";
+            return Err(RegistryError::Malformed(why.into()));
+        }
 
-        self.registry.with_retries(attempt).await
+        let promised =
+            header(&response, "docker-content-digest").and_then(|text| text.parse().ok());
+        let bytes = body(response).await?;
+        let actual = Digest::of(&bytes);
+        match expected.cloned().or(promised) {
+            Some(expected) if expected != actual => {
+                Err(RegistryError::Mismatch { expected, actual })
+            }
+            Some(_) | None => Ok(bytes),
+        }
     }
 }
 
@@ -128,14 +131,10 @@ impl Download<'_> {
             None => self.open().await?,
         };
 
-        let ended = || {
-            RegistryError::Interrupted(format!(
-                "blob truncated after {position} of {} bytes",
-                self.blob.size
-            ))
+        let Some(mut chunk) = with_timeout(BODY_IDLE_TIMEOUT, response.chunk()).await? else {
+            let why = format!("blob truncated after {position} of {} bytes", self.blob.size);
+            return Err(RegistryError::Interrupted(why));
         };
-        let mut chunk =
-            with_timeout(BODY_IDLE_TIMEOUT, response.chunk()).await?.ok_or_else(ended)?;
         self.response = Some((response, position + chunk.len() as u64));
 
         // A registry without range support resends the blob from the start, so skip what was

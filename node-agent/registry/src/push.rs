@@ -31,24 +31,23 @@ impl Repository {
         file: &Path,
         sent: impl Fn(u64) + Clone + Send + Sync + 'static,
     ) -> Result<(), RegistryError> {
-        let complete = |request: RequestBuilder| {
-            request
-                .header(CONTENT_TYPE, "application/octet-stream")
-                .header(CONTENT_LENGTH, blob.size)
-                .timeout(
-                    RESPONSE_TIMEOUT + Duration::from_secs(blob.size / MIN_UPLOAD_BYTES_PER_SECOND),
-                )
-                .body(content(file, sent.clone()))
-        };
+        self.registry.with_retries(|| self.try_push_blob(blob, file, &sent)).await
+    }
 
-        let attempt = || async {
-            if !self.has(blob).await? {
-                self.registry.send(Method::PUT, &self.start_upload(blob).await?, &complete).await?;
-            }
-            sent(blob.size);
-            Ok(())
-        };
-        self.registry.with_retries(attempt).await
+    async fn try_push_blob(
+        &self,
+        blob: &Blob,
+        file: &Path,
+        sent: &(impl Fn(u64) + Clone + Send + Sync + 'static),
+    ) -> Result<(), RegistryError> {
+        if !self.has(blob).await? {
+            let url = self.start_upload(blob).await?;
+            let complete = |request| with_blob(request, blob, content(file, sent.clone()));
+            self.registry.send(Method::PUT, &url, complete).await?;
+        }
+
+        sent(blob.size);
+        Ok(())
     }
 
     /// Uploads an image manifest under `tag`. Its blobs must already be in the registry.
@@ -96,6 +95,15 @@ impl Repository {
 
         Ok(upload_url)
     }
+}
+
+fn with_blob(request: RequestBuilder, blob: &Blob, body: Body) -> RequestBuilder {
+    let upload_time = Duration::from_secs(blob.size / MIN_UPLOAD_BYTES_PER_SECOND);
+    request
+        .header(CONTENT_TYPE, "application/octet-stream")
+        .header(CONTENT_LENGTH, blob.size)
+        .timeout(RESPONSE_TIMEOUT + upload_time)
+        .body(body)
 }
 
 fn content(file: &Path, sent: impl Fn(u64) + Send + 'static) -> Body {

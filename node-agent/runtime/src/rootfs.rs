@@ -270,16 +270,22 @@ pub(crate) fn tmpfs(
     attributes: u64,
     owner: u32,
 ) -> Result<OwnedFd, RootfsError> {
-    let make = || {
-        let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        for key in ["uid", "gid"] {
-            fsconfig_set_string(&context, key, owner.to_string())?;
-        }
-        set_data(&context, data, owner)?;
-        fsconfig_create(&context)?;
-        fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attribute_flags(attributes))
-    };
-    Ok(make().path_context("create a tmpfs for", destination)?)
+    Ok(mount_tmpfs(data, attributes, owner).path_context("create a tmpfs for", destination)?)
+}
+
+fn mount_tmpfs(
+    data: &[(String, Option<String>)],
+    attributes: u64,
+    owner: u32,
+) -> Result<OwnedFd, Errno> {
+    let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    for key in ["uid", "gid"] {
+        fsconfig_set_string(&context, key, owner.to_string())?;
+    }
+    set_data(&context, data, owner)?;
+
+    fsconfig_create(&context)?;
+    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attribute_flags(attributes))
 }
 
 /// Sets filesystem-specific mount options. `uid` and `gid` are container IDs, so they are shifted

@@ -28,19 +28,13 @@ pub(crate) fn previous_log_dir(machine: &Machine, member: &InstanceContainer) ->
 /// A task instance's existing log directories, each with the ID of the archive that transfers it in
 /// a migration.
 pub(crate) fn log_trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
-    let both = |member: &InstanceContainer| {
-        [
-            (Archive::Log.for_container(member.secondary_name()), log_dir(machine, member)),
-            (
-                Archive::PreviousLog.for_container(member.secondary_name()),
-                previous_log_dir(machine, member),
-            ),
-        ]
-    };
+    let mut trees = Vec::new();
+    for member in &list_containers(machine, id)? {
+        let name = member.secondary_name();
+        trees.push((Archive::Log.for_container(name), log_dir(machine, member)));
+        trees.push((Archive::PreviousLog.for_container(name), previous_log_dir(machine, member)));
+    }
 
-    Ok(list_containers(machine, id)?
-        .iter()
-        .flat_map(both)
-        .filter(|(_, dir)| dir.is_dir())
-        .collect())
+    trees.retain(|(_, dir)| dir.is_dir());
+    Ok(trees)
 }

@@ -228,14 +228,22 @@ fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
 /// Creates the symlinks which record that a task instance uses `volumes`.
 fn link(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Result<()> {
     let dir = links_dir(machine, id);
-    let link = || {
-        remove_tree(&dir)?;
-        std::fs::create_dir_all(&dir)?;
-        volumes.iter().try_for_each(|volume| {
-            symlink(local_volume(machine, &volume.dir).dir, dir.join(&volume.name))
-        })
-    };
-    link().with_context(|| format!("failed to link the volumes of {id} in {}", dir.display()))
+    replace_links(machine, &dir, volumes)
+        .with_context(|| format!("failed to link the volumes of {id} in {}", dir.display()))
+}
+
+fn replace_links(
+    machine: &Machine,
+    dir: &Path,
+    volumes: &[VolumeAssignment],
+) -> std::io::Result<()> {
+    remove_tree(dir)?;
+    std::fs::create_dir_all(dir)?;
+
+    for volume in volumes {
+        symlink(local_volume(machine, &volume.dir).dir, dir.join(&volume.name))?;
+    }
+    Ok(())
 }
 
 /// The state of a task's volumes when its container is created.
@@ -287,15 +295,16 @@ pub(crate) fn open_volumes(
         }
     }
 
-    let mount = |wanted: &VolumeMount| {
-        let volume = task.volumes.iter().find(|volume| volume.name == wanted.name);
-        let volume = volume.with_context(|| {
-            format!("volume {} not found in the task's assignment", wanted.name)
-        })?;
-        let source = local_volume(machine, &volume.dir).mount_point();
-        Ok(bind_exclusive(&source, Path::new(&wanted.mount_path), wanted.read_only))
-    };
-    wanted.iter().map(mount).collect()
+    wanted.iter().map(|wanted| volume_mount(machine, task, wanted)).collect()
+}
+
+fn volume_mount(machine: &Machine, task: &TaskAssignment, wanted: &VolumeMount) -> Result<Mount> {
+    let volume = task.volumes.iter().find(|volume| volume.name == wanted.name);
+    let volume = volume
+        .with_context(|| format!("volume {} not found in the task's assignment", wanted.name))?;
+
+    let source = local_volume(machine, &volume.dir).mount_point();
+    Ok(bind_exclusive(&source, Path::new(&wanted.mount_path), wanted.read_only))
 }
 
 /// Mounts a volume, creating it if it is new. A previously used volume that is missing is an error

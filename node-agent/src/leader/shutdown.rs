@@ -66,12 +66,19 @@ async fn ask(
 ) -> Result<DrainSelfResponse> {
     let request =
         DrainSelfRequest { within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) };
-    let call = |scheduler: &SocketAddr| {
-        let channel = credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler);
-        Box::pin(async move {
-            let response = ShutdownServiceClient::new(channel?).drain_self(request).await;
-            anyhow::Ok(response.map_err(|status| anyhow!("{}", status.message()))?.into_inner())
-        })
-    };
-    Ok(timeout(CALL_TIMEOUT, futures::future::select_ok(schedulers.iter().map(call))).await??.0)
+    let calls =
+        schedulers.iter().map(|scheduler| Box::pin(ask_one(credentials, scheduler, request)));
+
+    let (response, _slower) = timeout(CALL_TIMEOUT, futures::future::select_ok(calls)).await??;
+    Ok(response)
+}
+
+async fn ask_one(
+    credentials: &Credentials,
+    scheduler: &SocketAddr,
+    request: DrainSelfRequest,
+) -> Result<DrainSelfResponse> {
+    let channel = credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
+    let response = ShutdownServiceClient::new(channel).drain_self(request).await;
+    Ok(response.map_err(|status| anyhow!("{}", status.message()))?.into_inner())
 }

@@ -27,6 +27,7 @@ use crate::instance::{
     runtime_id, writable_dir,
 };
 use crate::machine::{Config, Machine, mounted_share};
+use crate::storage::secrets::{FetchedSecrets, Secrets};
 
 /// The period of CPU quotas, in µs. This is the kernel's default.
 pub(crate) const CPU_PERIOD_US: u64 = 100_000;
@@ -46,83 +47,96 @@ pub(super) async fn bundle(
     contents: VolumeContents,
 ) -> Result<Bundle> {
     let id = &member.instance;
-    let base = lifecycle.machine.root_id(task.ip)?;
-    let container = task.template.container().clone();
-    let image = task.image.clone();
-    let secrets = lifecycle.secrets.clone();
-    let fetched = lifecycle.secrets.fetch(id, task, &container).await?;
-    let instance = runtime_id(member);
+    let root_id = lifecycle.machine.root_id(task.ip)?;
+    let fetched = lifecycle.secrets.fetch(id, task, task.template.container()).await?;
 
-    let own_id = id.clone();
-    let task = task.clone();
-    let writable_dir = writable_dir(&lifecycle.machine, member);
-    let make = move |machine: &Machine| {
-        let image = image_config(machine, image.as_ref())?;
-        let user = container
-            .user
-            .clone()
-            .or_else(|| Some(image.user.clone()).filter(|user| !user.is_empty()));
-        let mut mounts = open_volumes(machine, &own_id, &task, contents)?;
-        mounts.extend(host_directories(machine, &container)?);
+    let inputs = BundleInputs {
+        member: member.clone(),
+        task: task.clone(),
+        layers,
+        contents,
+        root_id,
+        secrets: lifecycle.secrets.clone(),
+        fetched,
+    };
+    lifecycle.run_tracked(id, move |machine| build(machine, inputs)).await
+}
 
-        // Mount secret and config files last, because they may be located inside the other mounts.
-        let provided = secrets.provide(&fetched)?;
-        mounts.extend(provided.mounts);
-        let limits = limits(container.resources, machine.cpu_limit_millis());
-        let oom_score_adj =
-            Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
+/// What the blocking part of [`bundle`] needs.
+struct BundleInputs {
+    member: InstanceContainer,
+    task: TaskAssignment,
+    layers: Vec<PathBuf>,
+    contents: VolumeContents,
+    /// The host ID of the container's root user.
+    root_id: u32,
+    secrets: Secrets,
+    fetched: FetchedSecrets,
+}
 
-        let mut own = SpecOverrides {
-            mounts,
-            limits,
-            oom_score_adj,
-            ..overrides(&container, &image, &own_id)
-        };
+fn build(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
+    let BundleInputs { member, task, layers, contents, root_id, secrets, fetched } = inputs;
+    let id = &member.instance;
+    let container = task.template.container();
 
-        super::cpu_baseline::add_switches(
-            &mut own.env,
-            task.template.cpu_baseline.unwrap_or_default(),
-        );
-
-        let init = container.init.then(|| add_init(&mut own, contents)).transpose()?;
-        let files = ImageFiles::new(&layers);
-        if contents == VolumeContents::Local {
-            fill_volumes(machine, &own_id, &container, files)?;
-        }
-
-        let spec = build_spec(&Default::default(), &confine(own, &container, files))?;
-        let idmap = Some(id_map(base, user.as_deref(), files)?);
-        let seeds = seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container);
-        let mut files = resolve_seed_paths(seeds, files);
-        files.push(first_generation()?);
-        files.extend(init);
-
-        let cgroup = if container.io_limits == IoLimits::default() {
-            machine.cgroups.instance(&instance)
-        } else {
-            machine.cgroups.instance_with_io(&instance)
-        };
-
-        Ok(Bundle {
-            spec,
-            user,
-            idmap,
-            layers,
-            writable_dir,
-            writable_bytes: machine.limits.container_files_bytes,
-            device_minors: machine.anonymous_minors(task.devices),
-            cgroup,
-            role: ContainerRole::Standalone,
-            logs: LogLimits::default(),
-            journal: machine.config.journald.then(|| journal_fields(&own_id, &container)),
-            link: Some(host_end_name(&own_id.to_string())),
-            files,
-            secret_env: provided.env,
-            instance,
-        })
+    let image = image_config(machine, task.image.as_ref())?;
+    let user = match &container.user {
+        Some(user) => Some(user.clone()),
+        None if image.user.is_empty() => None,
+        None => Some(image.user.clone()),
     };
 
-    lifecycle.run_tracked(id, make).await
+    let mut mounts = open_volumes(machine, id, &task, contents)?;
+    mounts.extend(host_directories(machine, container)?);
+    // Mount secret and config files last, because they may be located inside the other mounts.
+    let provided = secrets.provide(&fetched)?;
+    mounts.extend(provided.mounts);
+
+    let limits = limits(container.resources, machine.cpu_limit_millis());
+    let oom_score_adj =
+        Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
+
+    let mut own =
+        SpecOverrides { mounts, limits, oom_score_adj, ..overrides(container, &image, id) };
+    super::cpu_baseline::add_switches(&mut own.env, task.template.cpu_baseline.unwrap_or_default());
+    let init = if container.init { Some(add_init(&mut own, contents)?) } else { None };
+
+    let image_files = ImageFiles::new(&layers);
+    if contents == VolumeContents::Local {
+        fill_volumes(machine, id, container, image_files)?;
+    }
+    let spec = build_spec(&Default::default(), &confine(own, container, image_files))?;
+    let idmap = Some(id_map(root_id, user.as_deref(), image_files)?);
+
+    let seeds = seeds(id, task.ip, machine.network()?.spec().resolver, container);
+    let mut files = resolve_seed_paths(seeds, image_files);
+    files.push(first_generation()?);
+    files.extend(init);
+
+    let instance = runtime_id(&member);
+    let cgroup = if container.io_limits == IoLimits::default() {
+        machine.cgroups.instance(&instance)
+    } else {
+        machine.cgroups.instance_with_io(&instance)
+    };
+
+    Ok(Bundle {
+        spec,
+        user,
+        idmap,
+        layers,
+        writable_dir: writable_dir(machine, &member),
+        writable_bytes: machine.limits.container_files_bytes,
+        device_minors: machine.anonymous_minors(task.devices),
+        cgroup,
+        role: ContainerRole::Standalone,
+        logs: LogLimits::default(),
+        journal: machine.config.journald.then(|| journal_fields(id, container)),
+        link: Some(host_end_name(&id.to_string())),
+        files,
+        secret_env: provided.env,
+        instance,
+    })
 }
 
 /// Returns the fields of a container's records in the journal. Those without `DRAY_` are the ones
@@ -163,42 +177,42 @@ fn add_init(overrides: &mut SpecOverrides, contents: VolumeContents) -> Result<S
 /// Validates a container's `hostPaths` against the directories that this node allows, and returns
 /// their bind mounts.
 fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Mount>> {
-    let Config { host_paths, shared_paths, .. } = &machine.config;
-    let mount = |wanted: &HostPath| {
-        let path = Path::new(&wanted.path);
-        let read_only = wanted.read_only;
-        let offer = host_paths.iter().chain(shared_paths).find(|offer| offer.path == wanted.path);
-        let offer = offer
-            .with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
+    container.host_paths.iter().map(|wanted| host_directory(&machine.config, wanted)).collect()
+}
 
-        ensure!(
-            offer.writable || read_only,
-            "host path {0} is read-only on this node: set `readOnly: true`, or ask the operator \
-             to configure \"{0}:rw\"",
-            wanted.path
+fn host_directory(config: &Config, wanted: &HostPath) -> Result<Mount> {
+    let Config { host_paths, shared_paths, .. } = config;
+    let path = Path::new(&wanted.path);
+    let read_only = wanted.read_only;
+
+    let offer = host_paths.iter().chain(shared_paths).find(|offer| offer.path == wanted.path);
+    let offer =
+        offer.with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
+    ensure!(
+        offer.writable || read_only,
+        "host path {0} is read-only on this node: set `readOnly: true`, or ask the operator to \
+         configure \"{0}:rw\"",
+        wanted.path
+    );
+
+    ensure!(path.is_dir(), "host path {} is not a directory on this node", wanted.path);
+    // The scheduler may not have heard of an unmount yet, and isn't asked about a restart.
+    let is_shared = shared_paths.iter().any(|shared| shared.path == wanted.path);
+    ensure!(
+        !is_shared || mounted_share(path).is_some(),
+        "shared path {} is not mounted on this node",
+        wanted.path
+    );
+
+    let mountinfo = std::fs::read_to_string("/proc/self/mountinfo")?;
+    if let Some(below) = mounted_below(&mountinfo, path) {
+        bail!(
+            "submount {below:?} of the host path would not be visible in the container: allow it \
+             as a separate host path, and unmount it here"
         );
+    }
 
-        ensure!(path.is_dir(), "host path {} is not a directory on this node", wanted.path);
-        // The scheduler may not have heard of an unmount yet, and isn't asked about a restart.
-        let is_shared = shared_paths.iter().any(|shared| shared.path == wanted.path);
-        ensure!(
-            !is_shared || mounted_share(path).is_some(),
-            "shared path {} is not mounted on this node",
-            wanted.path
-        );
-
-        if let Some(below) = mounted_below(&std::fs::read_to_string("/proc/self/mountinfo")?, path)
-        {
-            bail!(
-                "submount {below:?} of the host path would not be visible in the container: allow \
-                 it as a separate host path, and unmount it here"
-            );
-        }
-
-        Ok(bind_shared(path, Path::new(&wanted.mount_path), read_only))
-    };
-
-    container.host_paths.iter().map(mount).collect()
+    Ok(bind_shared(path, Path::new(&wanted.mount_path), read_only))
 }
 
 /// Finds a mount point strictly below `dir` (proc_pid_mountinfo(5)).

@@ -88,11 +88,12 @@ pub(super) fn used_ids(user: Option<&str>, files: ImageFiles<'_>) -> Result<Vec<
 
 /// The contents of the container image's `/etc/passwd` and `/etc/group`.
 pub(super) fn accounts(files: ImageFiles<'_>) -> Result<[String; 2]> {
-    let read = |path: &str| {
-        let list = files
-            .head(path.as_ref(), ACCOUNTS_BYTES_MAX)
-            .with_context(|| format!("failed to read {path} from the image"))?;
-        anyhow::Ok(String::from_utf8_lossy(&list).into_owned())
-    };
-    Ok([read("/etc/passwd")?, read("/etc/group")?])
+    Ok([read_accounts(files, "/etc/passwd")?, read_accounts(files, "/etc/group")?])
+}
+
+fn read_accounts(files: ImageFiles<'_>, path: &str) -> Result<String> {
+    let list = files
+        .head(path.as_ref(), ACCOUNTS_BYTES_MAX)
+        .with_context(|| format!("failed to read {path} from the image"))?;
+    Ok(String::from_utf8_lossy(&list).into_owned())
 }

@@ -62,14 +62,20 @@ fn all(first_id: u32, cidr: ClusterCidr) -> Result<Range<u64>> {
 
 /// The users in a subuid(5) or subgid file whose ranges overlap `ids`.
 fn overlapping_users<'l>(list: &'l str, ids: &Range<u64>) -> Vec<&'l str> {
-    let shares = |line: &'l str| {
-        let (user, range) = line.split_once(':')?;
-        let (first, count) = range.split_once(':')?;
-        let first: u64 = first.parse().ok()?;
-        let count: u64 = count.parse().ok()?;
-        (first < ids.end && ids.start < first.saturating_add(count)).then_some(user)
-    };
-    list.lines().filter_map(shares).collect()
+    list.lines()
+        .filter_map(parse_subordinate_ids)
+        .filter(|(_, own)| own.start < ids.end && ids.start < own.end)
+        .map(|(user, _)| user)
+        .collect()
+}
+
+/// Parses `user:first:count` (subuid(5)).
+fn parse_subordinate_ids(line: &str) -> Option<(&str, Range<u64>)> {
+    let (user, range) = line.split_once(':')?;
+    let (first, count) = range.split_once(':')?;
+    let first: u64 = first.parse().ok()?;
+    let count: u64 = count.parse().ok()?;
+    Some((user, first..first.saturating_add(count)))
 }
 
 #[cfg(test)]

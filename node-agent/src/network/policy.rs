@@ -293,20 +293,24 @@ async fn compute_rules(
 /// Attaches the BPF programs that translate service IPs to task IPs, seeded from the persisted
 /// workload catalog. Returns `None` if this machine doesn't support them.
 fn open_services(machine: &Machine, catalog: &Catalog) -> Option<ServiceTable> {
-    let open = || {
-        let cgroup = unified(machine).context("no cgroup2 mount found")?;
-        let spec = machine.network()?.spec();
-        let mut services = ServiceTable::new(spec.services, spec.resolver)?;
-        // Fill the table before attaching, so that no connection finds it empty.
-        services.replace(&rules::services(&catalog.current()))?;
-        services.attach(&cgroup)?;
-        anyhow::Ok(services)
-    };
+    match try_open_services(machine, catalog) {
+        Ok(services) => Some(services),
+        Err(error) => {
+            tracing::error!("service IPs are unavailable to containers on this node: {error:#}");
+            None
+        }
+    }
+}
 
-    let log = |error: &_| {
-        tracing::error!("service IPs are unavailable to containers on this node: {error:#}")
-    };
-    open().inspect_err(log).ok()
+fn try_open_services(machine: &Machine, catalog: &Catalog) -> Result<ServiceTable> {
+    let cgroup = unified(machine).context("no cgroup2 mount found")?;
+    let spec = machine.network()?.spec();
+    let mut services = ServiceTable::new(spec.services, spec.resolver)?;
+
+    // Fill the table before attaching, so that no connection finds it empty.
+    services.replace(&rules::services(&catalog.current()))?;
+    services.attach(&cgroup)?;
+    Ok(services)
 }
 
 /// The parent cgroup of all containers in the cgroup v2 hierarchy.

@@ -96,38 +96,7 @@ pub(super) async fn try_release(
     let lease = lifecycle::lease(&target.lifecycle, task).await?;
     let packets = target.lifecycle.packets.take(id);
     let frozen_us = packets.as_ref().map(|packets| packets.frozen_us);
-    let resume = async {
-        target.machine.failpoint("target-resuming").await?;
-        let resume = move |machine: &Machine, id: &InstanceId| {
-            restore_io_limits(machine, id);
-            let members = active_containers(machine, id)?;
-            restore_cpu_limits(machine, &members);
-            if machine.config.hand_over_mounts {
-                take_locks(machine, id)?;
-            }
-
-            // All containers resume together. The main container goes last: while it is still held,
-            // a restarted agent releases all of them.
-            let mut released = Vec::new();
-            for member in members.iter().rev() {
-                let (container, _) = live(machine, member)?;
-                if container.lease(lease)?.held == Some(RestoreHook::PostRestore)
-                    && !member.is_main()
-                {
-                    container.reply_to_hook(RestoreHook::PostRestore, true)?;
-                }
-                released.push(container);
-            }
-
-            released.iter().rev().try_for_each(run)?;
-
-            // CRIU has unmapped its code by now.
-            restore_limits(machine, id);
-            Ok(())
-        };
-
-        target.machine.blocking_for(id, resume).await
-    };
+    let resume = resume_containers(target, id, lease);
 
     // The container's sockets are restored, so no packet will trigger a TCP reset.
     match packets {
@@ -150,6 +119,43 @@ pub(super) async fn try_release(
     }
 
     Ok(frozen_us)
+}
+
+async fn resume_containers(
+    target: &MigrationTarget,
+    id: &InstanceId,
+    lease: Option<u64>,
+) -> Result<()> {
+    target.machine.failpoint("target-resuming").await?;
+    target.machine.blocking_for(id, move |machine, id| thaw_containers(machine, id, lease)).await
+}
+
+fn thaw_containers(machine: &Machine, id: &InstanceId, lease: Option<u64>) -> Result<()> {
+    restore_io_limits(machine, id);
+    let members = active_containers(machine, id)?;
+    restore_cpu_limits(machine, &members);
+    if machine.config.hand_over_mounts {
+        take_locks(machine, id)?;
+    }
+
+    // All containers resume together. The main container goes last: while it is still held, a
+    // restarted agent releases all of them.
+    let mut released = Vec::new();
+    for member in members.iter().rev() {
+        let (container, _) = live(machine, member)?;
+        if container.lease(lease)?.held == Some(RestoreHook::PostRestore) && !member.is_main() {
+            container.reply_to_hook(RestoreHook::PostRestore, true)?;
+        }
+        released.push(container);
+    }
+
+    for container in released.iter().rev() {
+        run(container)?;
+    }
+
+    // CRIU has unmapped its code by now.
+    restore_limits(machine, id);
+    Ok(())
 }
 
 /// Makes containers on their originals' mounts acquire their file locks, before any of them runs.
@@ -175,13 +181,16 @@ fn take_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
 /// Unblocks the container's loopback interface, which stays blocked if the agent was killed during
 /// the restore.
 async fn open_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
-    let open = |machine: &Machine, id: &InstanceId| {
-        let init = live(machine, id)?.1.init.context("the container has no init process")?;
-        let init = ProcessHandle::open(init)?.context("the container has exited")?;
-        loopback::unblock(init.open_netns()?)
-            .context("failed to unblock the container's loopback interface")
-    };
-    machine.blocking_for(id, open).await
+    machine.blocking_for(id, unblock_loopback).await
+}
+
+fn unblock_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
+    let (_, state) = live(machine, id)?;
+    let init = state.init.context("the container has no init process")?;
+    let init = ProcessHandle::open(init)?.context("the container has exited")?;
+
+    loopback::unblock(init.open_netns()?)
+        .context("failed to unblock the container's loopback interface")
 }
 
 /// Syncs a migrated container's files to disk. Data that the container fsynced on the source node

@@ -104,15 +104,7 @@ impl PreparedRestore {
 
     /// Starts a CRIU for each container but the init containers, which have no shim.
     pub(crate) async fn start_criu(&self) -> Result<()> {
-        let start = |machine: &Machine, id: &InstanceId| {
-            for (container, _) in
-                list_containers(machine, id)?.iter().flat_map(|member| live(machine, member))
-            {
-                container.start_criu()?;
-            }
-            Ok(())
-        };
-        self.target.machine.blocking_for(&self.id, start).await
+        self.target.machine.blocking_for(&self.id, start_criu_for_each).await
     }
 
     /// Gives the incoming task CPU priority. Called just before the source node freezes the task:
@@ -368,6 +360,15 @@ impl PreparedRestore {
             tracing::warn!("failed to forward buffered packets: {error:#}");
         }
     }
+}
+
+fn start_criu_for_each(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for member in &list_containers(machine, id)? {
+        if let Ok((container, _)) = live(machine, member) {
+            container.start_criu()?;
+        }
+    }
+    Ok(())
 }
 
 impl Sidecar {

@@ -90,13 +90,14 @@ impl Images {
     fn fetching(&self, digest: &Digest) -> Arc<SharedFetch> {
         let mut fetches = self.fetches.lock();
         fetches.retain(|_, fetching| fetching.strong_count() > 0);
-        let new = || {
-            Arc::new(SharedFetch {
+
+        let fetching = match fetches.get(digest).and_then(Weak::upgrade) {
+            Some(fetching) => fetching,
+            None => Arc::new(SharedFetch {
                 permit: Semaphore::new(1),
                 progress: ProgressTracker::default(),
-            })
+            }),
         };
-        let fetching = fetches.get(digest).and_then(Weak::upgrade).unwrap_or_else(new);
         fetches.insert(digest.clone(), Arc::downgrade(&fetching));
         fetching
     }

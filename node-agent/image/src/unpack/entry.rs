@@ -78,12 +78,6 @@ pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
 /// Determines the kind of file that a tar entry creates.
 pub(super) fn read_kind(entry: &tar::Entry<'_, impl Read>) -> Result<EntryKind, EntryError> {
     let header = entry.header();
-    let link = || {
-        entry
-            .link_name_bytes()
-            .filter(|name| !name.is_empty())
-            .ok_or(EntryError::Field { field: "link" })
-    };
 
     Ok(match header.entry_type() {
         EntryType::Directory => EntryKind::Directory,
@@ -94,16 +88,23 @@ pub(super) fn read_kind(entry: &tar::Entry<'_, impl Read>) -> Result<EntryKind, 
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
             EntryKind::File { size: entry.size() }
         }
-        EntryType::Symlink => {
-            EntryKind::Symlink { target: std::ffi::OsStr::from_bytes(&link()?).to_owned() }
-        }
-        EntryType::Link => EntryKind::HardLink { target: relative_path(&link()?)? },
+        EntryType::Symlink => EntryKind::Symlink {
+            target: std::ffi::OsStr::from_bytes(&link_target(entry)?).to_owned(),
+        },
+        EntryType::Link => EntryKind::HardLink { target: relative_path(&link_target(entry)?)? },
         EntryType::Char => special(FileType::CharacterDevice, header)?,
         EntryType::Block => special(FileType::BlockDevice, header)?,
         EntryType::Fifo => EntryKind::Special { kind: FileType::Fifo, device: 0 },
 
         other => return Err(EntryError::UnsupportedType(other.as_byte())),
     })
+}
+
+fn link_target(entry: &tar::Entry<'_, impl Read>) -> Result<Vec<u8>, EntryError> {
+    match entry.link_name_bytes() {
+        Some(name) if !name.is_empty() => Ok(name.into_owned()),
+        _ => Err(EntryError::Field { field: "link" }),
+    }
 }
 
 fn special(kind: FileType, header: &Header) -> Result<EntryKind, EntryError> {

@@ -40,14 +40,16 @@ pub struct Ghost {
 /// # Errors
 /// Fails if a `ghost-file-*.img` can't be listed or read, or has a malformed name or header.
 pub fn list(images: &Path) -> Result<Vec<Ghost>, ImagePatchError> {
-    let read = |path: PathBuf| {
-        let mut start = Vec::new();
-        File::open(&path)
-            .and_then(|file| file.take(HEADER_BYTES_MAX).read_to_end(&mut start))
-            .path_context("read CRIU image", &path)?;
-        ghost(&path, &start).map_err(|cause| ImagePatchError::Malformed { path, cause })
-    };
-    images_named(images, "ghost-file-")?.into_iter().map(read).collect()
+    images_named(images, "ghost-file-")?.into_iter().map(read_ghost).collect()
+}
+
+fn read_ghost(path: PathBuf) -> Result<Ghost, ImagePatchError> {
+    let mut start = Vec::new();
+    File::open(&path)
+        .and_then(|file| file.take(HEADER_BYTES_MAX).read_to_end(&mut start))
+        .path_context("read CRIU image", &path)?;
+
+    ghost(&path, &start).map_err(|cause| ImagePatchError::Malformed { path, cause })
 }
 
 fn ghost(path: &Path, image: &[u8]) -> Result<Ghost, MalformedMessage> {

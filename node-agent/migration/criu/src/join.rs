@@ -56,14 +56,11 @@ impl NamespaceJoiner {
     /// Fails if the tracer thread can't be spawned, or can't attach to CRIU within 10 seconds.
     pub fn start(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<Self> {
         let (sender, steps) = mpsc::channel();
-        let trace = move || {
-            // If the receiver is gone, the restore has already failed for another reason.
-            let _sent = sender
-                .send(ptrace::seize_with_exit_kill(criu).and_then(|()| ptrace::interrupt(criu)));
-            let _sent = sender.send(redirect_clone(criu, main, shares));
-        };
-        let joining =
-            Self { steps, thread: thread::Builder::new().name("join".to_owned()).spawn(trace)? };
+        let thread = thread::Builder::new()
+            .name("join".to_owned())
+            .spawn(move || trace(criu, main, shares, &sender))?;
+
+        let joining = Self { steps, thread };
         joining.await_step()?;
         Ok(joining)
     }
@@ -92,6 +89,14 @@ impl NamespaceJoiner {
         };
         self.steps.recv_timeout(TRACER_TIMEOUT).map_err(unexpected)?
     }
+}
+
+/// Attaches to CRIU, redirects its clone, and reports the result of each of these steps.
+fn trace(criu: i32, main: i32, shares: SharedNamespaces, steps: &mpsc::Sender<io::Result<()>>) {
+    let attached = ptrace::seize_with_exit_kill(criu).and_then(|()| ptrace::interrupt(criu));
+    // If the receiver is gone, the restore has already failed for another reason.
+    let _sent = steps.send(attached);
+    let _sent = steps.send(redirect_clone(criu, main, shares));
 }
 
 fn redirect_clone(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<()> {

@@ -20,16 +20,16 @@ pub(super) fn reopen(
     name: &OsStr,
     entry: &Entry,
 ) -> Result<OwnedFd, TreeApplyError> {
+    open_regular(parent, name).map_err(|cause| failed("open", &entry.path, cause))
+}
+
+fn open_regular(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let open = || {
-        let file = openat(parent, name, flags, Mode::empty())?;
-        if FileType::from_raw_mode(fstat(&file)?.st_mode).is_file() {
-            Ok(file)
-        } else {
-            Err(Errno::INVAL)
-        }
-    };
-    open().map_err(|cause| failed("open", &entry.path, cause))
+    let file = openat(parent, name, flags, Mode::empty())?;
+    if !FileType::from_raw_mode(fstat(&file)?.st_mode).is_file() {
+        return Err(Errno::INVAL);
+    }
+    Ok(file)
 }
 
 /// Creates an empty file or directory, or a symlink, device node, FIFO or socket.

@@ -123,25 +123,12 @@ impl CgroupTree {
     /// their list, exceeds 256 bytes.
     pub fn record(freezer: &Freezer) -> io::Result<Self> {
         let Some(root) = owner(freezer)? else { return Ok(Self::default()) };
-        let record = |(dir, pids): (PathBuf, Vec<i32>)| {
-            let path = dir.strip_prefix(freezer.dir()).map_err(io::Error::other)?.to_owned();
-            let is_top = dir == freezer.dir();
-            let controllers = fs::read_to_string(dir.join("cgroup.subtree_control"))?;
-            Ok(Subgroup {
-                path,
-                controllers: controllers.split_whitespace().map(str::to_owned).collect(),
-                settings: if is_top { BTreeMap::new() } else { settings(&dir) },
-                owners: if is_top { BTreeMap::new() } else { owners(&dir, root)? },
-                attributes: attributes(&dir)?,
-                processes: pids.into_iter().filter_map(|pid| container_pid(pid).ok()?).collect(),
-            })
-        };
 
-        cgroup::processes(freezer.dir())?
-            .into_iter()
-            .map(record)
-            .collect::<io::Result<_>>()
-            .map(Self)
+        let mut subgroups = Vec::new();
+        for (dir, pids) in cgroup::processes(freezer.dir())? {
+            subgroups.push(read_subgroup(freezer.dir(), &dir, pids, root)?);
+        }
+        Ok(Self(subgroups))
     }
 
     /// Creates the cgroups below a container's, which has no processes yet.
@@ -217,6 +204,22 @@ impl CgroupTree {
 
         Ok(())
     }
+}
+
+/// `top` is the container's own cgroup, and `root` the host ID of its root user.
+fn read_subgroup(top: &Path, dir: &Path, pids: Vec<i32>, root: u32) -> io::Result<Subgroup> {
+    let path = dir.strip_prefix(top).map_err(io::Error::other)?.to_owned();
+    let is_top = dir == top;
+    let controllers = fs::read_to_string(dir.join("cgroup.subtree_control"))?;
+
+    Ok(Subgroup {
+        path,
+        controllers: controllers.split_whitespace().map(str::to_owned).collect(),
+        settings: if is_top { BTreeMap::new() } else { settings(dir) },
+        owners: if is_top { BTreeMap::new() } else { owners(dir, root)? },
+        attributes: attributes(dir)?,
+        processes: pids.into_iter().filter_map(|pid| container_pid(pid).ok()?).collect(),
+    })
 }
 
 impl Subgroup {

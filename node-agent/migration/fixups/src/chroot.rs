@@ -12,9 +12,10 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::{fs, io, thread};
+use std::{fs, io};
 
 use dray_linux::mount_view::{MountView, is_chrooted};
+use dray_linux::process::on_own_thread;
 use dray_memory::dirty::process::container_pid;
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use rustix::fs::{
@@ -93,20 +94,21 @@ fn as_owner_of(
     root: &OwnedFd,
     change: impl FnOnce() -> Result<(), Errno> + Send,
 ) -> io::Result<()> {
-    let as_owner = || {
-        // The node's root user has no ID on the container's file systems. These calls affect only
-        // this thread.
-        let owner = fstat(root)?;
-        let privileges = capabilities(None)?;
-        setfsgid(Gid::from_raw(owner.st_gid));
-        setfsuid(Uid::from_raw(owner.st_uid));
-        set_capabilities(None, privileges)?;
+    let changed = on_own_thread(|| {
+        become_owner_of(root)?;
         change()
-    };
-    let changed = thread::scope(|scope| {
-        thread::Builder::new().spawn_scoped(scope, as_owner).map(|thread| thread.join())
     });
-    Ok(changed?.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
+    Ok(changed??)
+}
+
+/// The node's root user has no ID on the container's file systems. Affects only this thread.
+fn become_owner_of(root: &OwnedFd) -> Result<(), Errno> {
+    let owner = fstat(root)?;
+    let privileges = capabilities(None)?;
+
+    setfsgid(Gid::from_raw(owner.st_gid));
+    setfsuid(Uid::from_raw(owner.st_uid));
+    set_capabilities(None, privileges)
 }
 
 fn remove_stub(root: &OwnedFd) -> Result<(), Errno> {

@@ -263,31 +263,15 @@ impl RestoreVerifier {
             return Ok(());
         }
 
-        // Connections are closed deliberately when a saved checkpoint is restored.
-        let is_closed = |difference: &Difference<'_>| {
-            spec.connections == TcpRestoreMode::Close
-                && matches!(difference.row, Row::Sockets | Row::Queues | Row::SocketOptions)
-                && inspect::objects::sockets::was_connection(expected, difference.subject)
-        };
+        let is_unwanted =
+            |one: &Difference<'_>| !is_excused(one, expected, spec, added_restrictions);
 
-        let is_unwanted = |difference: &Difference<'_>| {
-            let is_excused = difference.is_rounding()
-                || difference.is_other_link()
-                || is_closed(difference)
-                || spec.shares_files && difference.is_file_lock()
-                || added_restrictions.iter().any(|one| difference.is_due_to(one));
-            !is_excused
-        };
-
-        let completed = early.map(|early| {
-            let mut inspection = early.join()?;
-            inspection.threads(container)?;
-            inspection.finish(container, StdioPipes::default())
-        });
-        if matches!(
-            completed,
-            Some(Ok(has)) if !expected.missing_from(&has).any(|one| is_unwanted(&one))
-        ) {
+        if let Some(early) = early
+            && let Ok(mut inspection) = early.join()
+            && inspection.threads(container).is_ok()
+            && let Ok(has) = inspection.finish(container, StdioPipes::default())
+            && !expected.missing_from(&has).any(|one| is_unwanted(&one))
+        {
             return Ok(());
         }
 
@@ -301,6 +285,25 @@ impl RestoreVerifier {
             Err(VerifyError::Changed(summary(expected, &differences, &failures)))
         }
     }
+}
+
+/// Whether a restore may differ from the dumped container in this way.
+fn is_excused(
+    difference: &Difference<'_>,
+    expected: &Snapshot,
+    spec: &RestoreSpec,
+    added_restrictions: &BTreeSet<AddedRestriction>,
+) -> bool {
+    // Connections are closed deliberately when a saved checkpoint is restored.
+    let is_closed = spec.connections == TcpRestoreMode::Close
+        && matches!(difference.row, Row::Sockets | Row::Queues | Row::SocketOptions)
+        && inspect::objects::sockets::was_connection(expected, difference.subject);
+
+    difference.is_rounding()
+        || difference.is_other_link()
+        || is_closed
+        || (spec.shares_files && difference.is_file_lock())
+        || added_restrictions.iter().any(|one| difference.is_due_to(one))
 }
 
 /// Records a frozen container in `spec.images`, for [`compare`].

@@ -187,15 +187,19 @@ impl Script {
 /// Omits buffers, which may hold the task's secrets.
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let show = |argument: &Argument| match argument {
-            Argument::Number(number) => format!("{number:#x}"),
-            Argument::Bytes(path) if self.number == Sysno::openat2 && path.starts_with(b"/") => {
-                path[..path.len() - 1].escape_ascii().to_string()
-            }
-            Argument::Bytes(_) | Argument::FewBytes(_) | Argument::Nested(_) => "..".to_owned(),
-        };
-        let arguments: Vec<_> = self.arguments.iter().map(show).collect();
+        let arguments: Vec<_> =
+            self.arguments.iter().map(|one| show_argument(self.number, one)).collect();
         write!(f, "{}({})", self.number, arguments.join(", "))
+    }
+}
+
+fn show_argument(syscall: Sysno, argument: &Argument) -> String {
+    match argument {
+        Argument::Number(number) => format!("{number:#x}"),
+        Argument::Bytes(path) if syscall == Sysno::openat2 && path.starts_with(b"/") => {
+            path[..path.len() - 1].escape_ascii().to_string()
+        }
+        Argument::Bytes(_) | Argument::FewBytes(_) | Argument::Nested(_) => "..".to_owned(),
     }
 }
 

@@ -62,19 +62,27 @@ pub(super) fn set_attributes(
     spec: &RestoreSpec,
 ) -> io::Result<()> {
     let ranges = spec.security_context.as_ref().map_or(&[][..], |security| &security.ids);
-    let on_host = |id: u32| {
-        let mapped = ranges.iter().find_map(|[first, host, count]| {
-            id.checked_sub(*first).filter(|offset| offset < count).map(|offset| host + offset)
-        });
-        mapped.or(ranges.is_empty().then_some(id)).ok_or(io::ErrorKind::PermissionDenied)
-    };
-    let uid = Uid::from_raw(on_host(attributes.uid)?);
+    let uid = Uid::from_raw(host_id(ranges, attributes.uid)?);
+    let gid = Gid::from_raw(host_id(ranges, attributes.gid)?);
 
-    let gid = Gid::from_raw(on_host(attributes.gid)?);
     ftruncate(file, attributes.size)?;
     fchown(file, Some(uid), Some(gid))?;
 
     Ok(fchmod(file, Mode::from_raw_mode(attributes.mode))?)
+}
+
+/// Maps a user or group ID of the container. Without `ranges`, it has the host's IDs.
+fn host_id(ranges: &[[u32; 3]], id: u32) -> io::Result<u32> {
+    if ranges.is_empty() {
+        return Ok(id);
+    }
+
+    for &[first, host, count] in ranges {
+        if id >= first && id - first < count {
+            return Ok(host + (id - first));
+        }
+    }
+    Err(io::ErrorKind::PermissionDenied.into())
 }
 
 impl PendingSeals {

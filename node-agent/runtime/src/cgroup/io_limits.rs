@@ -45,14 +45,14 @@ fn writes(version: CgroupVersion, IoRates { bytes, requests }: IoRates) -> Vec<(
         ("write_iops", "wiops", requests[1]),
     ];
 
-    let write = |(v1, v2, rate): (&str, &str, Option<u64>)| match version {
-        CgroupVersion::V1 => (format!("blkio.throttle.{v1}_device"), rate.unwrap_or(0).to_string()),
-        CgroupVersion::V2 => (
-            "io.max".into(),
-            format!("{v2}={}", rate.map_or("max".into(), |rate| rate.to_string())),
-        ),
-    };
-    all.map(write).into()
+    all.map(|(v1, v2, rate)| match (version, rate) {
+        (CgroupVersion::V1, _) => {
+            (format!("blkio.throttle.{v1}_device"), rate.unwrap_or(0).to_string())
+        }
+        (CgroupVersion::V2, Some(rate)) => ("io.max".into(), format!("{v2}={rate}")),
+        (CgroupVersion::V2, None) => ("io.max".into(), format!("{v2}=max")),
+    })
+    .into()
 }
 
 #[cfg(test)]

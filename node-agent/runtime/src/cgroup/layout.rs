@@ -134,13 +134,17 @@ fn delegated(root: &Hierarchy) -> String {
         return String::new();
     }
 
-    let name = |controller: &Controller| match controller {
+    root.controllers.iter().filter_map(|one| delegation(*one)).collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the word that enables a controller in `cgroup.subtree_control`.
+fn delegation(controller: Controller) -> Option<&'static str> {
+    match controller {
         Controller::Cpu => Some("+cpu"),
         Controller::Memory => Some("+memory"),
         Controller::Pids => Some("+pids"),
         Controller::Cpuacct | Controller::Freezer | Controller::Io | Controller::Devices => None,
-    };
-    root.controllers.iter().filter_map(name).collect::<Vec<_>>().join(" ")
+    }
 }
 
 /// Moves this process from `own` into a leaf cgroup, unless `own` is the root cgroup, which may

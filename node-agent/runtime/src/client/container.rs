@@ -285,13 +285,7 @@ impl Container {
         fds: &[BorrowedFd<'_>],
     ) -> Result<(Channel, ShimState, Vec<OwnedFd>), RequestError> {
         let channel = self.connect()?;
-        let exchange = || {
-            channel.set_timeout(SHIM_REPLY_TIMEOUT)?;
-            channel.send_with(request, fds)?;
-            let (reply, fds) = channel.receive_with::<ShimReply>()?;
-            Ok((reply.ok_or(io::ErrorKind::UnexpectedEof)?, fds))
-        };
-        match exchange().map_err(|cause| self.transport_error(cause))? {
+        match round_trip(&channel, request, fds).map_err(|cause| self.transport_error(cause))? {
             (ShimReply::Done { state }, fds) => Ok((channel, *state, fds)),
             (ShimReply::Refused { refusal }, _) => Err(refusal.into()),
         }
@@ -312,4 +306,16 @@ impl Container {
     fn transport_error(&self, cause: io::Error) -> RequestError {
         RequestError::Transport { instance: self.instance.clone(), cause }
     }
+}
+
+fn round_trip(
+    channel: &Channel,
+    request: &ShimRequest,
+    fds: &[BorrowedFd<'_>],
+) -> io::Result<(ShimReply, Vec<OwnedFd>)> {
+    channel.set_timeout(SHIM_REPLY_TIMEOUT)?;
+    channel.send_with(request, fds)?;
+
+    let (reply, fds) = channel.receive_with::<ShimReply>()?;
+    Ok((reply.ok_or(io::ErrorKind::UnexpectedEof)?, fds))
 }

@@ -147,39 +147,37 @@ fn create_kernel_fs(
 }
 
 fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), Refusal> {
-    let write = || {
-        // An executable is run from this very path, so the image must not redirect it.
-        let is_executable = matches!(file.content, SeedContent::Executable(_));
-        let symlinks = if is_executable { SymlinkPolicy::Refused } else { SymlinkPolicy::Followed };
-        let target = open_or_create(root, &file.path, symlinks, MountPointKind::File)?;
-        // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
-        let is_own = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC]
-            .contains(&rustix::fs::fstatfs(&target)?.f_type);
+    Ok(try_write_seed(root, file).path_context("write", &file.path)?)
+}
 
-        if !is_own
-            || FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode) != FileType::RegularFile
-        {
-            return if is_executable {
-                Err(io::Error::other("not a regular file"))
-            } else {
-                Ok(())
-            };
+fn try_write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> io::Result<()> {
+    // An executable is run from this very path, so the image must not redirect it.
+    let is_executable = matches!(file.content, SeedContent::Executable(_));
+    let symlinks = if is_executable { SymlinkPolicy::Refused } else { SymlinkPolicy::Followed };
+    let target = open_or_create(root, &file.path, symlinks, MountPointKind::File)?;
+
+    // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
+    let is_own = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC]
+        .contains(&rustix::fs::fstatfs(&target)?.f_type);
+    if !is_own || !FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode).is_file() {
+        return if is_executable { Err(io::Error::other("not a regular file")) } else { Ok(()) };
+    }
+
+    // Reopen through the descriptor that was resolved inside the root. The host's /proc is
+    // still mounted.
+    let path = format!("/proc/self/fd/{}", target.as_raw_fd());
+    let mut open = OpenOptions::new().write(true).truncate(true).open(path)?;
+    let mode = match &file.content {
+        SeedContent::Text(text) => {
+            open.write_all(text.as_bytes())?;
+            0o644
         }
-
-        // Reopen through the descriptor that was resolved inside the root. The host's /proc is
-        // still mounted.
-        let path = format!("/proc/self/fd/{}", target.as_raw_fd());
-        let mut open = OpenOptions::new().write(true).truncate(true).open(path)?;
-        let mode = match &file.content {
-            SeedContent::Text(text) => open.write_all(text.as_bytes()).map(|()| 0o644)?,
-            SeedContent::Executable(source) => {
-                open.write_all(&std::fs::read(source)?).map(|()| 0o755)?
-            }
-        };
-        open.set_permissions(Permissions::from_mode(mode))
+        SeedContent::Executable(source) => {
+            open.write_all(&std::fs::read(source)?)?;
+            0o755
+        }
     };
-
-    Ok(write().path_context("write", &file.path)?)
+    open.set_permissions(Permissions::from_mode(mode))
 }
 
 /// Creates the container's working directory if the container image lacks it. It is owned by root,
@@ -205,15 +203,18 @@ fn pivot_into(root: BorrowedFd<'_>) -> io::Result<()> {
 /// Bind-mounts `path` read-only over itself. Does nothing if the path does not exist.
 fn make_read_only(root: BorrowedFd<'_>, path: &Path) -> Result<(), Refusal> {
     let Some(target) = open_existing(root, path)? else { return Ok(()) };
-    let cover = || {
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE
-            | OpenTreeFlags::OPEN_TREE_CLOEXEC
-            | OpenTreeFlags::AT_RECURSIVE;
-        let copy = open_tree(&target, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?;
-        set_read_only(copy.as_fd(), MountDepth::Tree)?;
-        attach(copy.as_fd(), "", target.as_fd())
-    };
-    Ok(cover().path_context("set up read-only path", path)?)
+    Ok(cover_read_only(target.as_fd()).path_context("set up read-only path", path)?)
+}
+
+/// Mounts a read-only copy of a tree on top of it.
+fn cover_read_only(target: BorrowedFd<'_>) -> io::Result<()> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE
+        | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        | OpenTreeFlags::AT_RECURSIVE;
+    let copy = open_tree(target, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?;
+
+    set_read_only(copy.as_fd(), MountDepth::Tree)?;
+    attach(copy.as_fd(), "", target)
 }
 
 /// Masks files with `/dev/null` and directories with the empty directory `empty`.

@@ -61,15 +61,17 @@ impl Identity {
 /// Reads a passwd or group file. Returns an empty string if it is missing or not a regular file,
 /// because the container could plant a FIFO that blocks forever.
 fn read(path: &str) -> String {
-    let read = || {
-        let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
-        let mut bytes = Vec::new();
-        if file.metadata()?.is_file() {
-            file.take(USERS_BYTES_MAX).read_to_end(&mut bytes)?;
-        }
-        io::Result::Ok(String::from_utf8_lossy(&bytes).into_owned())
-    };
-    read().unwrap_or_default()
+    try_read(path).unwrap_or_default()
+}
+
+fn try_read(path: &str) -> io::Result<String> {
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
+
+    let mut bytes = Vec::new();
+    if file.metadata()?.is_file() {
+        file.take(USERS_BYTES_MAX).read_to_end(&mut bytes)?;
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn resolve(text: &str, passwd: &str, group: &str) -> Result<Identity, UserError> {

@@ -88,14 +88,17 @@ impl SeccompFilter {
 
     /// Serializes the filter, if there is one, as an array of `struct sock_filter`.
     pub(crate) fn to_bytes(&self) -> Option<Vec<u8>> {
-        let bytes = |step: libc::sock_filter| {
-            step.code
-                .to_ne_bytes()
-                .into_iter()
-                .chain([step.jt, step.jf])
-                .chain(step.k.to_ne_bytes())
-        };
-        (!self.0.is_empty()).then(|| self.encode().into_iter().flat_map(bytes).collect())
+        if self.0.is_empty() {
+            return None;
+        }
+
+        let mut bytes = Vec::new();
+        for step in self.encode() {
+            bytes.extend(step.code.to_ne_bytes());
+            bytes.extend([step.jt, step.jf]);
+            bytes.extend(step.k.to_ne_bytes());
+        }
+        Some(bytes)
     }
 
     /// Irreversibly installs the filter for this process and its children.

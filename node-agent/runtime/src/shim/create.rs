@@ -147,13 +147,13 @@ fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), OsError> {
 /// Lists the mounts among `steps` that CRIU must treat as external (supplied by the host). Masked
 /// paths are added later, after the container's init process has inspected `/proc`.
 fn externals(steps: &[MountStep]) -> Vec<ExternalMount> {
-    let external = |step: &MountStep| match step.action {
-        MountAction::Attach(backing) => {
-            Some(ExternalMount { path: step.destination.clone(), backing, staged: None })
+    let mut externals = Vec::new();
+    for step in steps {
+        if let MountAction::Attach(backing) = step.action {
+            externals.push(ExternalMount { path: step.destination.clone(), backing, staged: None });
         }
-        MountAction::Create { .. } => None,
-    };
-    steps.iter().filter_map(external).collect()
+    }
+    externals
 }
 
 impl StartGate {

@@ -59,19 +59,19 @@ struct Stream {
     open: bool,
 }
 
+impl Stream {
+    fn new(name: &'static str, pipe: OwnedFd) -> Self {
+        Self { name, pipe: pipe.into(), partial: Vec::new(), open: true }
+    }
+}
+
 impl ContainerIo {
     /// Creates the stdout and stderr pipes. The container's ends are owned by `owner`, and any
     /// container user may reopen them (as `/dev/stdout` does).
     pub(super) fn new(log: LogWriter, owner: u32) -> io::Result<(Self, ContainerEnds)> {
         let (stdout_pipe, stdout) = pipe(owner)?;
         let (stderr_pipe, stderr) = pipe(owner)?;
-        let stream = |name, pipe: OwnedFd| Stream {
-            name,
-            pipe: pipe.into(),
-            partial: Vec::new(),
-            open: true,
-        };
-        let streams = vec![stream("stdout", stdout_pipe), stream("stderr", stderr_pipe)];
+        let streams = vec![Stream::new("stdout", stdout_pipe), Stream::new("stderr", stderr_pipe)];
 
         let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for (index, stream) in streams.iter().enumerate() {

@@ -514,20 +514,20 @@ fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, OsError> {
 /// Attaches a detached mount at `target` with private propagation, creating the mount point if
 /// needed.
 fn attach(mount: &OwnedFd, target: &Path) -> Result<(), OsError> {
-    let attach = || -> io::Result<()> {
-        let stat = rustix::fs::fstat(mount)?;
-        if rustix::fs::FileType::from_raw_mode(stat.st_mode) == rustix::fs::FileType::Directory {
-            fs::create_dir_all(target)?;
-        } else {
-            fs::write(target, "")?;
-        }
+    try_attach(mount, target).path_context(STAGE, target)
+}
 
-        move_mount(mount, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-        mount_change(target, MountPropagationFlags::PRIVATE)?;
-        Ok(())
-    };
+fn try_attach(mount: &OwnedFd, target: &Path) -> io::Result<()> {
+    let stat = rustix::fs::fstat(mount)?;
+    if rustix::fs::FileType::from_raw_mode(stat.st_mode) == rustix::fs::FileType::Directory {
+        fs::create_dir_all(target)?;
+    } else {
+        fs::write(target, "")?;
+    }
 
-    attach().path_context(STAGE, target)
+    move_mount(mount, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+    mount_change(target, MountPropagationFlags::PRIVATE)?;
+    Ok(())
 }
 
 /// Creates the staging directories for mounts that don't exist yet when CRIU starts.

@@ -62,6 +62,23 @@ struct Upstream {
     timed_out: AtomicBool,
 }
 
+impl Upstream {
+    /// Returns a resolver that asks only `server`, with the search domains of `config`.
+    fn new(
+        config: &ResolverConfig,
+        server: &NameServerConfig,
+        options: ResolverOpts,
+    ) -> io::Result<Upstream> {
+        let domain = config.domain().cloned();
+        let search = config.search().to_vec();
+        let config = ResolverConfig::from_parts(domain, search, vec![server.clone()]);
+
+        let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
+        let resolver = builder.with_options(options).build().map_err(io::Error::other)?;
+        Ok(Upstream { resolver, timed_out: AtomicBool::new(false) })
+    }
+}
+
 impl Forwarder {
     /// Forwards a container's query, or returns `REFUSED` if the container has too many queries in
     /// flight.
@@ -160,18 +177,11 @@ impl Upstreams {
         options.preserve_intermediates = true;
         options.use_hosts_file = ResolveHosts::Never;
 
-        let one = |server: &NameServerConfig| {
-            let domain = config.domain().cloned();
-            let search = config.search().to_vec();
-            let config = ResolverConfig::from_parts(domain, search, vec![server.clone()]);
-            let builder =
-                TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-            let resolver =
-                builder.with_options(options.clone()).build().map_err(io::Error::other)?;
-            io::Result::Ok(Upstream { resolver, timed_out: AtomicBool::new(false) })
-        };
-        let resolvers = config.name_servers().iter().map(one).collect::<io::Result<_>>()?;
-        Ok(Upstreams { resolvers, has_search_domains, modified })
+        let mut resolvers = Vec::new();
+        for server in config.name_servers() {
+            resolvers.push(Upstream::new(config, server, options.clone())?);
+        }
+        Ok(Upstreams { resolvers: resolvers.into(), has_search_domains, modified })
     }
 
     /// Queries the resolvers in order and returns the first response.

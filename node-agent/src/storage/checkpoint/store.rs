@@ -47,14 +47,7 @@ impl CheckpointStore {
             .create(&dir)
             .path_context("create", &dir)?;
 
-        let is_left = |path: &PathBuf| match path.extension().and_then(OsStr::to_str) {
-            Some(TEMP_EXTENSION) => true,
-            // Orphaned digest: the agent was killed before renaming the checkpoint, or after
-            // removing it.
-            Some(DIGEST_EXTENSION) => !path.with_extension(CHECKPOINT_EXTENSION).exists(),
-            Some(_) | None => false,
-        };
-        for path in entries(&dir)?.filter(is_left) {
+        for path in entries(&dir)?.filter(|path| is_leftover(path)) {
             remove_file(&path)?;
         }
 
@@ -137,6 +130,16 @@ impl CheckpointStore {
     pub(crate) fn remove(&self, name: &CheckpointName) -> Result<()> {
         remove_file(&self.path(name))?;
         remove_file(&self.digest_path(name))
+    }
+}
+
+fn is_leftover(path: &Path) -> bool {
+    match path.extension().and_then(OsStr::to_str) {
+        Some(TEMP_EXTENSION) => true,
+        // Orphaned digest: the agent was killed before renaming the checkpoint, or after
+        // removing it.
+        Some(DIGEST_EXTENSION) => !path.with_extension(CHECKPOINT_EXTENSION).exists(),
+        Some(_) | None => false,
     }
 }
 

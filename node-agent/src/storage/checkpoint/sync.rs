@@ -2,8 +2,9 @@
 //! and removes unassigned ones.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -177,16 +178,23 @@ async fn fetch(
 
     let name = name.clone();
     let file = file.clone();
-    let commit = move |store: &CheckpointStore| {
-        to.sync_all().context("failed to sync the checkpoint file")?;
-        let got = describe(&temp_file, file.at_ms)?.digest;
-        let expected = &file.digest;
-        ensure!(
-            got == *expected,
-            "digest mismatch in the received checkpoint file: got {got}, expected {expected}"
-        );
-        store.commit(&temp_file, &name, &file)
-    };
+    checkpoints
+        .blocking(move |store| {
+            verify_received(&to, &temp_file, &file)?;
+            store.commit(&temp_file, &name, &file)
+        })
+        .await
+}
 
-    checkpoints.blocking(commit).await
+/// Syncs a fetched checkpoint file, and compares it with its digest.
+fn verify_received(received: &File, path: &Path, file: &CheckpointFile) -> Result<()> {
+    received.sync_all().context("failed to sync the checkpoint file")?;
+
+    let got = describe(path, file.at_ms)?.digest;
+    let expected = &file.digest;
+    ensure!(
+        got == *expected,
+        "digest mismatch in the received checkpoint file: got {got}, expected {expected}"
+    );
+    Ok(())
 }

@@ -170,25 +170,29 @@ fn unpack(
     max_bytes: u64,
     stream: &mut impl BufRead,
 ) -> Result<Vec<u64>> {
-    let open = |local: &LocalVolume| {
-        local.clear().and_then(|()| Ok(BlockReceiver::open(&local.incoming_image(), max_bytes)?))
-    };
-    let mut targets = locals.iter().map(open).collect::<Result<Vec<_>>>()?;
+    let mut targets = Vec::new();
+    for local in locals {
+        local.clear()?;
+        targets.push(BlockReceiver::open(&local.incoming_image(), max_bytes)?);
+    }
+
     let apply = |index: usize, round: &mut _| Ok(targets[index].apply(round).map(drop)?);
     read_snapshot(&mut machine.limits.reserve.guard(&mut *stream), locals.len(), apply)?;
     ensure!(stream.fill_buf()?.is_empty(), "unexpected data after the end of the archive");
 
-    let finish = |(local, mut target): (&LocalVolume, BlockReceiver)| {
-        target.finish()?;
-        ensure!(
-            is_volume(&local.incoming_image())?,
-            "the archive does not contain a valid volume filesystem"
-        );
-        fs::rename(local.incoming_image(), local.image())
-            .context("failed to rename the volume image")?;
-        sync_parent(&local.image())?;
-        Ok(fs::metadata(local.image())?.len())
-    };
+    locals.iter().zip(targets).map(|(local, target)| install_image(local, target)).collect()
+}
 
-    locals.iter().zip(targets).map(finish).collect()
+/// Makes a completely received image the volume's, and returns its size in bytes.
+fn install_image(local: &LocalVolume, mut target: BlockReceiver) -> Result<u64> {
+    target.finish()?;
+    ensure!(
+        is_volume(&local.incoming_image())?,
+        "the archive does not contain a valid volume filesystem"
+    );
+
+    fs::rename(local.incoming_image(), local.image())
+        .context("failed to rename the volume image")?;
+    sync_parent(&local.image())?;
+    Ok(fs::metadata(local.image())?.len())
 }

@@ -118,10 +118,10 @@ fn receive_snapshots(
     responses: &ResponseSender<ReplicateVolumeResponse>,
 ) -> Result<()> {
     let machine = &volumes.machine;
-    let open = |one: &AssignedReplica| {
-        local_volume(machine, &one.dir).open_replica(machine, one.size_bytes)
-    };
-    let mut group = members.iter().map(open).collect::<Result<Vec<_>>>()?;
+    let mut group = Vec::new();
+    for member in members {
+        group.push(local_volume(machine, &member.dir).open_replica(machine, member.size_bytes)?);
+    }
     for replica in &group {
         respond(responses, ResponseMessage::HasSnapshot(replica.image().is_some()))?;
     }
@@ -139,25 +139,30 @@ fn receive_snapshots(
         let at_ms = read_snapshot(&mut guarded, members.len(), |index, round| {
             Ok(group[index].receive(round).map(drop)?)
         })?;
+
         let assignment = volumes.node.assignment();
-        let is_kept = |one: &AssignedReplica| {
-            matches!(assignment.volumes.get(&one.dir), Some(VolumeAction::Keep { .. }))
-        };
-        ensure!(members.iter().all(is_kept), "the replica is no longer assigned to this node");
+        for member in members {
+            let is_kept =
+                matches!(assignment.volumes.get(&member.dir), Some(VolumeAction::Keep { .. }));
+            ensure!(is_kept, "the replica is no longer assigned to this node");
+        }
         LocalReplica::commit(&mut group)?;
 
-        let stored = |one: &AssignedReplica| {
-            (
-                one.dir.clone(),
-                ReplicationOutcome::Stored { at_ms, idle_generation: one.idle_generation },
-            )
-        };
-
-        // Publish all members at once, so that a single Raft log entry covers the whole group.
-        volumes.replicated.send_modify(|outcomes| outcomes.extend(members.iter().map(stored)));
+        publish_stored(volumes, members, at_ms);
         respond(responses, ResponseMessage::Stored(true))?;
     }
     Ok(())
+}
+
+/// Publishes all members at once, so that a single Raft log entry covers the whole group.
+fn publish_stored(volumes: &VolumeService, members: &[AssignedReplica], at_ms: u64) {
+    volumes.replicated.send_modify(|outcomes| {
+        for member in members {
+            let idle_generation = member.idle_generation;
+            outcomes
+                .insert(member.dir.clone(), ReplicationOutcome::Stored { at_ms, idle_generation });
+        }
+    });
 }
 
 fn respond(

@@ -28,23 +28,24 @@ const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Measures the usage of the volumes in the given directories, skipping any that can't be read.
 pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesResponse {
-    let measure = |dir: String| {
-        let local = local_volume(machine, &dir.parse().ok()?);
-        let found = usage(&local.image(), &local.mount_point())
-            .or_else(|_| usage_at_rest(&local.image()))
-            .ok()?;
+    let measured =
+        dirs.into_iter().filter_map(|dir| measure_one(machine, &dir).map(|usage| (dir, usage)));
+    MeasureVolumesResponse { usage: measured.collect() }
+}
 
-        let usage = VolumeUsage {
-            size_bytes: local.image().metadata().ok()?.len(),
-            used_bytes: found.used_bytes,
-            free_bytes: found.free_bytes,
-            used_inodes: found.used_inodes,
-            free_inodes: found.free_inodes,
-        };
-        Some((dir, usage))
-    };
+fn measure_one(machine: &Machine, dir: &str) -> Option<VolumeUsage> {
+    let local = local_volume(machine, &dir.parse().ok()?);
+    let found = usage(&local.image(), &local.mount_point())
+        .or_else(|_| usage_at_rest(&local.image()))
+        .ok()?;
 
-    MeasureVolumesResponse { usage: dirs.into_iter().filter_map(measure).collect() }
+    Some(VolumeUsage {
+        size_bytes: local.image().metadata().ok()?.len(),
+        used_bytes: found.used_bytes,
+        free_bytes: found.free_bytes,
+        used_inodes: found.used_inodes,
+        free_inodes: found.free_inodes,
+    })
 }
 
 /// Publishes whether the node is under disk pressure, and maintains the ballast file, which

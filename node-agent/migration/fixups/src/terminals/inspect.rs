@@ -62,24 +62,25 @@ impl ProcessTerminals {
         // The process name may contain arbitrary bytes.
         let status =
             String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/status"))?).into_owned();
-        let inside = |field| {
-            let numbers = status.lines().find_map(|line| line.strip_prefix(field));
-            numbers
-                .and_then(|all| all.split_whitespace().last()?.parse().ok())
-                .ok_or(io::ErrorKind::InvalidData)
-        };
 
         let fetch = |fd: &i32| duplicate_fd(pidfd(pid).ok()?, *fd).ok();
         Ok(Self {
             pid,
-            name: Name { pid: inside("NSpid:")?, command: stat.comm },
+            name: Name { pid: innermost_id(&status, "NSpid:")?, command: stat.comm },
             is_leader: stat.session == pid,
-            group: inside("NSpgid:")?,
+            group: innermost_id(&status, "NSpgid:")?,
             terminal: number(stat.tty_nr.cast_unsigned().into()),
             is_in_foreground: stat.pgrp == stat.tpgid,
             open: descriptors.iter().filter_map(|fd| TerminalFd::of(&fetch(fd)?)).collect(),
         })
     }
+}
+
+/// Returns the last number of a field in `/proc/PID/status`: the ID inside the container.
+fn innermost_id(status: &str, field: &str) -> io::Result<i32> {
+    let numbers = status.lines().find_map(|line| line.strip_prefix(field));
+    let last = numbers.and_then(|all| all.split_whitespace().last()?.parse().ok());
+    last.ok_or(io::ErrorKind::InvalidData.into())
 }
 
 impl TerminalFd {

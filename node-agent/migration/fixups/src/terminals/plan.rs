@@ -92,20 +92,18 @@ pub(super) fn corrections(
 ) -> Option<Vec<(i32, TerminalIoctl)>> {
     let found =
         session(number, processes).filter(|found| found.members.is_superset(&wanted.members))?;
-    let request = |process: &ProcessTerminals| {
-        if process.is_leader {
-            (found.foreground != wanted.foreground)
-                .then_some(TerminalIoctl::SetForeground(wanted.foreground))
-        } else {
-            (!wanted.members.contains(&process.name.pid)).then_some(TerminalIoctl::DropControlling)
-        }
-    };
 
-    Some(
-        members(number, processes)
-            .filter_map(|process| Some((process.pid, request(process)?)))
-            .collect(),
-    )
+    let mut requests = Vec::new();
+    for process in members(number, processes) {
+        if process.is_leader {
+            if found.foreground != wanted.foreground {
+                requests.push((process.pid, TerminalIoctl::SetForeground(wanted.foreground)));
+            }
+        } else if !wanted.members.contains(&process.name.pid) {
+            requests.push((process.pid, TerminalIoctl::DropControlling));
+        }
+    }
+    Some(requests)
 }
 
 fn terminal(number: u32, processes: &[ProcessTerminals]) -> Terminal {

@@ -44,16 +44,6 @@ impl ObjectCounts {
 
     /// Returns the microseconds, the count and the name of each kind of object.
     fn costs(&self) -> [(u64, u64, &'static str); 8] {
-        // Each object takes `us`. CRIU or the kernel search some kinds linearly, which doubles that
-        // at `doubles_at`.
-        let cost = |count: u64, us: u64, doubles_at: u64, name| {
-            (
-                count.saturating_mul(us.saturating_add(us.saturating_mul(count) / doubles_at)),
-                count,
-                name,
-            )
-        };
-
         [
             cost(self.processes, 8_500, 1_000, "processes"),
             cost(self.threads, 1_500, u64::MAX, "threads"),
@@ -65,6 +55,13 @@ impl ObjectCounts {
             cost(self.multicast_groups, 100, 400, "multicast groups"),
         ]
     }
+}
+
+/// Returns the time in µs for `count` objects, with their count and name. Each object takes `us`.
+/// CRIU or the kernel search some kinds linearly, which doubles that at `doubles_at`.
+fn cost(count: u64, us: u64, doubles_at: u64, name: &'static str) -> (u64, u64, &'static str) {
+    let each_us = us.saturating_add(us.saturating_mul(count) / doubles_at);
+    (count.saturating_mul(each_us), count, name)
 }
 
 impl std::ops::AddAssign for ObjectCounts {

@@ -161,31 +161,29 @@ pub(super) fn inspect_each<T: Sync, R: Send>(
     inspect: impl Fn(&T, &mut Snapshot) -> io::Result<R> + Sync,
 ) -> io::Result<Vec<R>> {
     let started = Instant::now();
-    let inspect_one = |item| {
-        if started.elapsed() >= container.timeout {
-            let problem = format!(
-                "timed out after {:?}: the container has too much state to inspect; raise \
-                 `maxDowntime`",
-                container.timeout
-            );
-            return Err(io::Error::other(problem));
-        }
-
+    let inspected = map_in_parallel(items, |item| {
+        ensure_in_time(started, container.timeout)?;
         let mut part = Snapshot::default();
         inspect(item, &mut part).map(|result| (result, part))
-    };
+    });
+    let inspected = inspected.into_iter().collect::<io::Result<Vec<_>>>()?;
 
-    let merge = |(result, part)| {
+    let mut results = Vec::with_capacity(inspected.len());
+    for (result, part) in inspected {
         into.merge(part);
-        result
-    };
+        results.push(result);
+    }
+    Ok(results)
+}
 
-    Ok(map_in_parallel(items, inspect_one)
-        .into_iter()
-        .collect::<io::Result<Vec<_>>>()?
-        .into_iter()
-        .map(merge)
-        .collect())
+fn ensure_in_time(started: Instant, timeout: Duration) -> io::Result<()> {
+    if started.elapsed() >= timeout {
+        return Err(io::Error::other(format!(
+            "timed out after {timeout:?}: the container has too much state to inspect; raise \
+             `maxDowntime`"
+        )));
+    }
+    Ok(())
 }
 
 /// Opens a directory of the container, without following links.

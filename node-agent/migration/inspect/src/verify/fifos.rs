@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
 use rustix::event::PollFlags;
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
+use rustix::fs::{OFlags, Stat, fcntl_getfl, fcntl_setfl, fstat};
 
 use super::Row;
 use super::container::Container;
@@ -51,29 +51,36 @@ fn replace(container: &Container, subject: FactSubject, fd: i32) -> io::Result<(
         return Ok(());
     }
 
+    inject_syscalls(container.pid_of(subject)?, |session| {
+        session.with_scratch_page(|session, page| reopen_fifo(session, page, fd, flags, &was))
+    })
+    .map_err(io::Error::other)
+}
+
+/// Makes a process replace its descriptor `fd` of the FIFO `was` with a newly opened one.
+fn reopen_fifo(
+    session: &mut InjectionSession,
+    page: u64,
+    fd: i32,
+    flags: OFlags,
+    was: &Stat,
+) -> Result<(), InjectError> {
     let number = u64::from(fd.cast_unsigned());
-    let reopen_fifo = |session: &mut InjectionSession, page: u64| -> Result<(), InjectError> {
-        session.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
-        let new = session
-            .syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
-        let opened = session.duplicate_fd(i32::try_from(new).unwrap_or(-1))?;
+    session.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
+    let new =
+        session.syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
+    let opened = session.duplicate_fd(i32::try_from(new).unwrap_or(-1))?;
 
-        // Check that it is the same FIFO: the process is still root and may have a fake `/proc`.
-        let is_same =
-            fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
-        if is_same && fcntl_setfl(&opened, flags).is_ok() {
-            let closes = session.syscall(
-                libc::SYS_fcntl,
-                [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0],
-            )?;
-            session.syscall(
-                libc::SYS_dup3,
-                [new, number, closes * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0],
-            )?;
-        }
+    // Check that it is the same FIFO: the process is still root and may have a fake `/proc`.
+    let is_same = fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
+    if is_same && fcntl_setfl(&opened, flags).is_ok() {
+        let closes = session
+            .syscall(libc::SYS_fcntl, [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
+        session.syscall(
+            libc::SYS_dup3,
+            [new, number, closes * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0],
+        )?;
+    }
 
-        session.syscall(libc::SYS_close, [new, 0, 0, 0, 0, 0]).map(drop)
-    };
-    inject_syscalls(container.pid_of(subject)?, |session| session.with_scratch_page(reopen_fifo))
-        .map_err(io::Error::other)
+    session.syscall(libc::SYS_close, [new, 0, 0, 0, 0, 0]).map(drop)
 }

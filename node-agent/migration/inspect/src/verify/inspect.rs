@@ -149,18 +149,19 @@ impl Inspection {
 /// changes them.
 fn distinct(opened: impl Iterator<Item = OpenObject>, into: &mut Snapshot) -> Vec<OpenObject> {
     let mut firsts = BTreeMap::new();
-    let is_first = |object: &OpenObject| {
-        let Some(identity) = object.identity() else { return true };
-        let first = *firsts.entry(identity).or_insert(object.holder);
-        if first != object.holder {
-            into.record(
-                Row::Descriptors,
-                object.holder.subject(),
-                Property::FirstDescriptor,
-                first,
-            );
+    let mut objects = Vec::new();
+    for object in opened {
+        let holder = object.holder;
+        let first = match object.identity() {
+            Some(identity) => *firsts.entry(identity).or_insert(holder),
+            None => holder,
+        };
+
+        if first == holder {
+            objects.push(object);
+        } else {
+            into.record(Row::Descriptors, holder.subject(), Property::FirstDescriptor, first);
         }
-        first == object.holder
-    };
-    opened.filter(is_first).collect()
+    }
+    objects
 }

@@ -133,12 +133,13 @@ fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Opti
 /// cgroup's lifetime.
 fn install(cgroups: &[PathBuf]) -> io::Result<PeerOverrides> {
     let unified = cgroups.iter().find(|dir| dir.join("cgroup.events").exists());
-    let lacking = || {
-        io::Error::other(
+    let Some(unified) = unified else {
+        return Err(io::Error::other(
             "restoring Unix socket peer credentials requires cgroup v2, which is not mounted on \
              this node",
-        )
+        ));
     };
-    let cgroup = File::open(unified.ok_or_else(lacking)?)?;
+
+    let cgroup = File::open(unified)?;
     PeerOverrides::attach(cgroup.as_fd())
 }

@@ -98,57 +98,65 @@ pub(super) fn reapply_all(
         own.effective &= REQUIRED_CAPABILITIES;
         set_capabilities(None, own)?;
 
-        let mut resolver = SubjectResolver { container, open: None, threads: BTreeMap::new() };
-        let mut failures = ReapplyErrors::new();
-        let mut each = |row, reapply: &mut dyn FnMut(&Fact<'_>) -> io::Result<()>| {
-            for fact in had.facts(row) {
-                if let Err(cause) = reapply(&fact) {
-                    failures.entry((row, fact.subject)).or_insert(cause);
-                }
-            }
-        };
-        each(Row::Limits, &mut |fact| limit(container.pid_of(fact.subject)?, fact));
-        each(Row::Tuning, &mut |fact| tune(resolver.thread(fact.subject)?, fact));
-
-        each(Row::Timers, &mut |fact| {
-            if timers::can_reapply(fact) {
-                timers::reapply(resolver.descriptor(fact.subject)?, fact)
-            } else {
-                Ok(())
-            }
-        });
-
-        each(Row::Queues, &mut |fact| {
-            if fact.property == Property::PendingError {
-                reset(resolver.descriptor(fact.subject)?)
-            } else {
-                Ok(())
-            }
-        });
-        each(Row::Namespaces, &mut |fact| {
-            restore_dev_symlink(container.init, fact).and(ipc::reapply(fact))
-        });
-        each(Row::Owners, &mut |fact| {
-            restore_owner(resolver.descriptor(fact.subject)?, fact, container)
-        });
-        each(Row::SocketOptions, &mut |fact| {
-            options::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
-        });
-        each(Row::Multicast, &mut |fact| {
-            multicast::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
-        });
-
-        // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so
-        // drain all before overflowing any.
-        each(Row::UnreadEvents, &mut |fact| {
-            read_all_but(0, &container.fetch(fact.subject)?.into())
-        });
-        each(Row::UnreadEvents, &mut |fact| {
-            overflow(&container.fetch(fact.subject)?.into(), scratch)
-        });
-
-        Ok(failures)
+        Ok(reapply_rows(had, container, scratch))
     })?
+}
+
+fn reapply_rows(had: &Snapshot, container: &Container, scratch: &Path) -> ReapplyErrors {
+    let mut resolver = SubjectResolver { container, open: None, threads: BTreeMap::new() };
+    let mut rows = Reapplier { had, failures: ReapplyErrors::new() };
+
+    rows.each(Row::Limits, |fact| limit(container.pid_of(fact.subject)?, fact));
+    rows.each(Row::Tuning, |fact| tune(resolver.thread(fact.subject)?, fact));
+    rows.each(Row::Timers, |fact| {
+        if timers::can_reapply(fact) {
+            timers::reapply(resolver.descriptor(fact.subject)?, fact)
+        } else {
+            Ok(())
+        }
+    });
+    rows.each(Row::Queues, |fact| {
+        if fact.property == Property::PendingError {
+            reset(resolver.descriptor(fact.subject)?)
+        } else {
+            Ok(())
+        }
+    });
+    rows.each(Row::Namespaces, |fact| {
+        restore_dev_symlink(container.init, fact).and(ipc::reapply(fact))
+    });
+    rows.each(Row::Owners, |fact| {
+        restore_owner(resolver.descriptor(fact.subject)?, fact, container)
+    });
+    rows.each(Row::SocketOptions, |fact| {
+        options::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
+    });
+    rows.each(Row::Multicast, |fact| {
+        multicast::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
+    });
+
+    // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so
+    // drain all before overflowing any.
+    rows.each(Row::UnreadEvents, |fact| read_all_but(0, &container.fetch(fact.subject)?.into()));
+    rows.each(Row::UnreadEvents, |fact| overflow(&container.fetch(fact.subject)?.into(), scratch));
+
+    rows.failures
+}
+
+/// Goes through the facts of a snapshot, and keeps the first failure of each row and subject.
+struct Reapplier<'a> {
+    had: &'a Snapshot,
+    failures: ReapplyErrors,
+}
+
+impl Reapplier<'_> {
+    fn each(&mut self, row: Row, mut reapply: impl FnMut(&Fact<'_>) -> io::Result<()>) {
+        for fact in self.had.facts(row) {
+            if let Err(cause) = reapply(&fact) {
+                self.failures.entry((row, fact.subject)).or_insert(cause);
+            }
+        }
+    }
 }
 
 /// Finds the restored file descriptor or thread that a recorded property belongs to. Caches the

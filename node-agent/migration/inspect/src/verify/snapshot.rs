@@ -150,29 +150,7 @@ impl Snapshot {
     /// lost`.
     pub(super) fn describe(&self, difference: &Difference<'_>) -> String {
         let Difference { row, subject, property, was, is } = *difference;
-        let lookup =
-            |row, subject, property| sanitize(self.value(row, subject, property).unwrap_or("?"));
-        let process = |id| {
-            format!(
-                "process {id} ({})",
-                lookup(Row::Names, FactSubject::Thread(id, id), Property::ThreadName)
-            )
-        };
-
-        let who = match subject {
-            FactSubject::Container => "the container".to_owned(),
-            FactSubject::Thread(id, thread) if thread != id => {
-                format!("{}, thread {thread}", process(id))
-            }
-            FactSubject::Process(id) | FactSubject::Thread(id, _) => process(id),
-            FactSubject::Descriptor(id, fd) => {
-                format!(
-                    "{}, descriptor {fd} ({})",
-                    process(id),
-                    lookup(Row::Descriptors, subject, Property::Object)
-                )
-            }
-        };
+        let who = self.describe_subject(subject);
 
         format!(
             "{row} of {who}: {} was {} and would be {}",
@@ -180,6 +158,26 @@ impl Snapshot {
             sanitize(was),
             sanitize(is.unwrap_or("lost"))
         )
+    }
+
+    fn describe_subject(&self, subject: FactSubject) -> String {
+        match subject {
+            FactSubject::Container => "the container".to_owned(),
+            FactSubject::Thread(id, thread) if thread != id => {
+                format!("{}, thread {thread}", self.describe_process(id))
+            }
+            FactSubject::Process(id) | FactSubject::Thread(id, _) => self.describe_process(id),
+            FactSubject::Descriptor(id, fd) => {
+                let object = self.value(Row::Descriptors, subject, Property::Object);
+                let object = sanitize(object.unwrap_or("?"));
+                format!("{}, descriptor {fd} ({object})", self.describe_process(id))
+            }
+        }
+    }
+
+    fn describe_process(&self, id: u32) -> String {
+        let name = self.value(Row::Names, FactSubject::Thread(id, id), Property::ThreadName);
+        format!("process {id} ({})", sanitize(name.unwrap_or("?")))
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
@@ -196,20 +194,22 @@ impl Difference<'_> {
     /// Returns whether this difference in a restored container is only the target node's kernel
     /// rounding a socket timeout up to its tick length.
     pub(super) fn is_rounding(&self) -> bool {
+        // A tick at `CONFIG_HZ=100`, the lowest rate.
         const TICK_US_MAX: i64 = 10_000;
 
-        let micros = |value| {
-            let [seconds, _, micros, _] =
-                Fact { subject: self.subject, property: self.property, value }
-                    .numbers::<i32, 4>()
-                    .ok()?;
-            Some(i64::from(seconds) * 1_000_000 + i64::from(micros))
-        };
+        if !matches!(self.property, Property::Kernel("SO_RCVTIMEO" | "SO_SNDTIMEO")) {
+            return false;
+        }
 
-        matches!(self.property, Property::Kernel("SO_RCVTIMEO" | "SO_SNDTIMEO"))
-            && micros(self.was)
-                .zip(self.is.and_then(micros))
-                .is_some_and(|(was, is)| (0..TICK_US_MAX).contains(&(is - was)))
+        let Some(was) = self.timeval_us(self.was) else { return false };
+        let Some(is) = self.is.and_then(|is| self.timeval_us(is)) else { return false };
+        (0..TICK_US_MAX).contains(&(is - was))
+    }
+
+    fn timeval_us(&self, value: &str) -> Option<i64> {
+        let fact = Fact { subject: self.subject, property: self.property, value };
+        let [seconds, _, micros, _] = fact.numbers::<i32, 4>().ok()?;
+        Some(i64::from(seconds) * 1_000_000 + i64::from(micros))
     }
 
     pub(super) fn is_file_lock(&self) -> bool {

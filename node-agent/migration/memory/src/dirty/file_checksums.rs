@@ -109,15 +109,8 @@ impl FileChecksums {
         let mut written = Ranges::new();
         let mut buffer = Vec::new();
         for chunk in chunks {
-            let mut compare = |content: &[u8]| {
-                let pages = chunk.clone().zip(content.chunks_exact(PAGE));
-                let changed =
-                    pages.filter(|(page, content)| page_checksum(content) != self.get(*page));
-                for (page, _) in changed {
-                    written.insert(span_of(page..page + 1));
-                }
-            };
-
+            let mut compare =
+                |content: &[u8]| self.add_changed(chunk.clone(), content, &mut written);
             if let Some(mapped) = mapped {
                 mapped.read(chunk.clone(), compare)?;
             } else {
@@ -128,6 +121,15 @@ impl FileChecksums {
         }
 
         Ok(written)
+    }
+
+    /// Adds to `written` those of the `pages` whose `content` differs from their checksum.
+    fn add_changed(&self, pages: Range<usize>, content: &[u8], written: &mut Ranges) {
+        for (page, content) in pages.zip(content.chunks_exact(PAGE)) {
+            if page_checksum(content) != self.get(page) {
+                written.insert(span_of(page..page + 1));
+            }
+        }
     }
 
     fn get(&self, page: usize) -> u64 {

@@ -103,7 +103,8 @@ impl Memfds {
     /// Compares every memfd with the target's copy. Unless `is_exact`, one that is closed meanwhile
     /// counts as empty.
     pub(super) fn compare(&mut self, is_exact: bool) -> Result<Vec<MemfdScan>, ScanError> {
-        let scan = |(&number, memfd): (&u32, &mut Memfd)| {
+        let mut scans = Vec::new();
+        for (&number, memfd) in &mut self.all {
             let FilePages { present, written } = match memfd.compare(is_exact) {
                 Err(cause) if is_exact => return Err(ScanError::Memfd(cause)),
                 Err(_) => {
@@ -112,11 +113,11 @@ impl Memfds {
                 }
                 Ok(pages) => pages,
             };
-            let fresh = !std::mem::replace(&mut memfd.is_reported, true);
-            Ok(MemfdScan { number, origin: memfd.origin.clone(), fresh, present, written })
-        };
 
-        self.all.iter_mut().map(scan).collect()
+            let fresh = !std::mem::replace(&mut memfd.is_reported, true);
+            scans.push(MemfdScan { number, origin: memfd.origin.clone(), fresh, present, written });
+        }
+        Ok(scans)
     }
 
     /// Copies pages of a memfd to `sink`, and records that the target has them.

@@ -41,23 +41,20 @@ impl PageChecksums {
     /// Returns those of `pages` that match the copy on the migration's target node.
     fn unchanged(&self, pid: i32, pages: &Ranges) -> Ranges {
         let mut same = Ranges::new();
-        let mut compare = |address: u64, content: u64| {
-            if self.0.get(&address) == Some(&content) {
-                same.insert(Span::page(address));
-            }
-        };
-
-        let mut take = |batch: PageBatch<'_>| {
+        let read = read_pages(pid, pages, &Ranges::new(), &mut |batch: PageBatch<'_>| {
             for (address, page) in batch.pages() {
-                compare(address, page_checksum(page));
+                if self.0.get(&address) == Some(&page_checksum(page)) {
+                    same.insert(Span::page(address));
+                }
             }
             Ok::<(), Infallible>(())
-        };
+        });
 
         // If the process has exited, the next scan omits it.
-        if let Ok(read) = read_pages(pid, pages, &Ranges::new(), &mut take) {
-            for address in addresses(&read.zero) {
-                compare(address, zero_page_checksum());
+        let Ok(read) = read else { return same };
+        for address in addresses(&read.zero) {
+            if self.0.get(&address) == Some(&zero_page_checksum()) {
+                same.insert(Span::page(address));
             }
         }
 

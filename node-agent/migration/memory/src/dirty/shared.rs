@@ -142,15 +142,16 @@ impl Segment {
         // The file may have grown beyond the mapping since the segment was found.
         let pages = pages.min(bytes_to_pages(self.span.bytes()));
         let pages = self.sums.compare(&file, pages, None)?;
-        let addresses = |offsets: Ranges| -> Ranges {
-            offsets
-                .iter()
-                .map(|span| Span::new(self.span.start + span.start, self.span.start + span.end))
-                .collect()
-        };
-        found.present = found.present.union(&addresses(pages.present));
-        found.written = found.written.union(&addresses(pages.written));
+
+        found.present = found.present.union(&self.addresses(&pages.present));
+        found.written = found.written.union(&self.addresses(&pages.written));
 
         Ok(())
+    }
+
+    /// Converts offsets in the segment to addresses in its mapping.
+    fn addresses(&self, offsets: &Ranges) -> Ranges {
+        let start = self.span.start;
+        offsets.iter().map(|span| Span::new(start + span.start, start + span.end)).collect()
     }
 }

@@ -93,14 +93,17 @@ struct Pagemap {
 
 /// Returns the IDs of the shared memory segments that are excluded from CRIU's dump of any process.
 fn segments(excluded: &ExcludedMemory) -> BTreeSet<u64> {
-    let of = |(pid, ranges): (&i32, &Ranges)| {
+    let mut ids = BTreeSet::new();
+    for (pid, ranges) in &excluded.processes {
         // If a process's mappings cannot be read, CRIU dumps its shared memory too.
         let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
-        let ours =
-            maps::segments(&maps).into_iter().filter(|segment| ranges.contains(segment.span.start));
-        ours.map(|segment| segment.id).collect::<Vec<_>>()
-    };
-    excluded.processes.iter().flat_map(of).collect()
+        for segment in maps::segments(&maps) {
+            if ranges.contains(segment.span.start) {
+                ids.insert(segment.id);
+            }
+        }
+    }
+    ids
 }
 
 impl SupervisedCriu {

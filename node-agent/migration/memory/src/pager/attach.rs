@@ -163,15 +163,7 @@ impl RestoredProcess {
 
     /// Returns the pages in `ranges` that are already present in the process.
     fn present(&self, ranges: &Ranges) -> Result<Ranges, AttachError> {
-        let find = || {
-            let presence = Presence::open(self.pid)?;
-            let mut found = Ranges::new();
-            for span in ranges.iter() {
-                presence.find(span, &mut found)?;
-            }
-            Ok(found)
-        };
-        find().map_err(self.step("find the present pages"))
+        find_present(self.pid, ranges).map_err(self.step("find the present pages"))
     }
 
     /// Overwrites pages that already exist in the restored process with their content from the page
@@ -206,6 +198,15 @@ impl RestoredProcess {
         let process = self.container_pid;
         move |cause| OsError::new(format!("{step} of process {process}"), cause).into()
     }
+}
+
+fn find_present(pid: i32, ranges: &Ranges) -> io::Result<Ranges> {
+    let presence = Presence::open(pid)?;
+    let mut found = Ranges::new();
+    for span in ranges.iter() {
+        presence.find(span, &mut found)?;
+    }
+    Ok(found)
 }
 
 /// Creates a userfaultfd by injecting syscalls into the restored process, because a userfaultfd is

@@ -229,18 +229,25 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
 }
 
 /// Returns the local and the remote address. getpeername(2) may show a service's address instead.
-fn addresses(RawSocket { sock, family, .. }: &RawSocket) -> io::Result<[SocketAddr; 2]> {
-    let ip = |v4, v6| -> io::Result<IpAddr> {
-        if *family == libc::AF_INET {
-            return Ok(sock.get::<u32>(v4)?.to_ne_bytes().into());
-        }
-        Ok(<[u8; 16]>::try_from(sock.bytes(v6)?).map_err(io::Error::other)?.into())
-    };
+fn addresses(socket: &RawSocket) -> io::Result<[SocketAddr; 2]> {
+    let local = ip_field(socket, "__sk_common.skc_rcv_saddr", "__sk_common.skc_v6_rcv_saddr")?;
+    let peer = ip_field(socket, "__sk_common.skc_daddr", "__sk_common.skc_v6_daddr")?;
 
-    let local = ip("__sk_common.skc_rcv_saddr", "__sk_common.skc_v6_rcv_saddr")?;
-    let peer = ip("__sk_common.skc_daddr", "__sk_common.skc_v6_daddr")?;
+    let sock = &socket.sock;
     Ok([
         SocketAddr::new(local, sock.get("__sk_common.skc_num")?),
         SocketAddr::new(peer, u16::from_be(sock.get("__sk_common.skc_dport")?)),
     ])
+}
+
+/// Reads an address from the field `v4` or `v6` of a socket, depending on its family.
+fn ip_field(
+    RawSocket { sock, family, .. }: &RawSocket,
+    v4: &'static str,
+    v6: &'static str,
+) -> io::Result<IpAddr> {
+    if *family == libc::AF_INET {
+        return Ok(sock.get::<u32>(v4)?.to_ne_bytes().into());
+    }
+    Ok(<[u8; 16]>::try_from(sock.bytes(v6)?).map_err(io::Error::other)?.into())
 }

@@ -77,22 +77,22 @@ pub(super) fn record(
 
 impl FileNameCache {
     fn name(&self, listed: &[vmas::Vma], dir: &ProcDir) -> io::Result<Vec<Mapping>> {
-        let (mut names, compared) =
-            (self.0.lock().unwrap_or_else(PoisonError::into_inner), bits(COMPARED_FLAGS));
-        let named = |&vmas::Vma { start, end, flags, offset_pages, path, .. }: &vmas::Vma| {
+        let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let compared = bits(COMPARED_FLAGS);
+
+        let mut mappings = Vec::with_capacity(listed.len());
+        for &vmas::Vma { start, end, flags, offset_pages, path, .. } in listed {
             if path != 0 && !names.contains_key(&path) {
                 let (name, stat) = dir.mapped(&format!("map_files/{start:x}-{end:x}"))?;
                 names.insert(path, (base_name(&name).into(), stat));
             }
 
-            let file = names
-                .get(&path)
-                .map(|(name, _)| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
+            let offset = offset_pages.wrapping_mul(PAGE_BYTES);
+            let file = names.get(&path).map(|(name, _)| (name.clone(), offset));
             let is_kernel_owned = path == 0 && flags & DONT_EXPAND != 0;
-            Ok(Mapping { start, end, flags: flags & compared, file, is_kernel_owned })
-        };
-
-        listed.iter().map(named).collect()
+            mappings.push(Mapping { start, end, flags: flags & compared, file, is_kernel_owned });
+        }
+        Ok(mappings)
     }
 
     /// Lists the compared inode numbers among mappings that have been named.
@@ -119,24 +119,26 @@ fn base_name(path: &str) -> &str {
 /// Parses `smaps`, where each mapping starts with a line like
 /// `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh` and ends with its flags.
 fn parse(smaps: &str) -> Vec<vmas::Vma> {
-    let vma = |(line, flags): (MapsLine<'_>, u64)| {
-        let Span { start, end } = line.span;
-        let path = if line.has_file() { end } else { 0 };
-        vmas::Vma {
-            start,
-            end,
-            flags,
-            offset_pages: line.offset / PAGE_BYTES,
-            path,
-            file: 0,
-            generation: None,
-        }
-    };
-
     let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:")).map(bits);
-    let all = smaps.lines().filter_map(MapsLine::parse).zip(flags).map(vma);
+    let lines = smaps.lines().filter_map(MapsLine::parse);
+    let all = lines.zip(flags).map(|(line, flags)| vma_of(&line, flags));
+
     // Skip `[vsyscall]`, which is at a kernel address.
     all.filter(|mapping| mapping.start.cast_signed() >= 0).collect()
+}
+
+fn vma_of(line: &MapsLine<'_>, flags: u64) -> vmas::Vma {
+    let Span { start, end } = line.span;
+    let path = if line.has_file() { end } else { 0 };
+    vmas::Vma {
+        start,
+        end,
+        flags,
+        offset_pages: line.offset / PAGE_BYTES,
+        path,
+        file: 0,
+        generation: None,
+    }
 }
 
 fn bits(flags: &str) -> u64 {
