@@ -73,17 +73,16 @@ impl ManifestOrIndex {
         let best = fitting.min_by_key(|entry| {
             (entry.platform.is_none(), entry.platform.as_ref().map(|p| &p.variant))
         });
+        if let Some(entry) = best {
+            return Ok(Some(entry.blob()));
+        }
 
-        best.map(|entry| Some(entry.blob())).ok_or_else(|| {
-            // Docker lists attestations as images for `unknown/unknown`.
-            let offered = listed
-                .iter()
-                .filter_map(|entry| entry.platform.as_ref())
-                .filter(|p| p.os != "unknown");
-            PlatformError {
-                wanted: wanted.to_string(),
-                available: offered.map(Platform::to_string).collect(),
-            }
+        // Docker lists attestations as images for `unknown/unknown`.
+        let offered =
+            listed.iter().filter_map(|entry| entry.platform.as_ref()).filter(|p| p.os != "unknown");
+        Err(PlatformError {
+            wanted: wanted.to_string(),
+            available: offered.map(Platform::to_string).collect(),
         })
     }
 }

@@ -69,12 +69,13 @@ impl AuthChallenge {
         };
         let mut url = Url::parse(&value("realm")?).ok()?;
         let named = value("scope").unwrap_or_default();
-        let scopes = scope
-            .split_whitespace()
-            .chain(named.split_whitespace().filter(|named| *named != scope));
-        url.query_pairs_mut()
-            .extend_pairs(value("service").map(|service| ("service", service)))
-            .extend_pairs(scopes.map(|scope| ("scope", scope)));
+
+        if let Some(service) = value("service") {
+            url.query_pairs_mut().append_pair("service", &service);
+        }
+        let others = named.split_whitespace().filter(|named| *named != scope);
+        let scopes = scope.split_whitespace().chain(others);
+        url.query_pairs_mut().extend_pairs(scopes.map(|scope| ("scope", scope)));
 
         Some(AuthChallenge::Bearer(url))
     }

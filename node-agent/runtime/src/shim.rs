@@ -216,15 +216,14 @@ impl Shim {
     /// before init's exit, and peers and subscribers from last to first.
     fn wait(&self) -> io::Result<Vec<PollEvent>> {
         let mut sources = vec![(PollEvent::Connection, self.listener.as_fd())];
-        sources.extend(
-            self.peers.iter().enumerate().map(|(i, peer)| (PollEvent::Peer(i), peer.as_fd())),
-        );
-
+        for (index, peer) in self.peers.iter().enumerate() {
+            sources.push((PollEvent::Peer(index), peer.as_fd()));
+        }
         // Subscribers send nothing after subscribing, so a readable socket means a disconnect.
-        let subscribers = self.subscribers.iter().enumerate();
-        sources.extend(
-            subscribers.map(|(i, subscriber)| (PollEvent::SubscriberGone(i), subscriber.as_fd())),
-        );
+        for (index, subscriber) in self.subscribers.iter().enumerate() {
+            sources.push((PollEvent::SubscriberGone(index), subscriber.as_fd()));
+        }
+
         sources.push((PollEvent::SyncDue, self.sync.as_fd()));
         sources.push((PollEvent::LeaseExpired, self.lease.as_fd()));
         sources.extend(self.init.iter().map(|init| (PollEvent::InitExit, init.as_fd())));

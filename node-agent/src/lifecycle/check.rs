@@ -68,8 +68,9 @@ fn check_files(
     let knows_path =
         !container.env.iter().any(|variable| variable.name == "PATH" && variable.source.is_some());
 
+    let command_problem = if knows_path { root.command_problem(&process) } else { None };
     let mut problems = vec![
-        ("command".to_owned(), root.command_problem(&process).filter(|_| knows_path)),
+        ("command".to_owned(), command_problem),
         ("user".to_owned(), root.user_problem(user, ids)?),
         (
             "workingDir".to_owned(),
@@ -78,42 +79,47 @@ fn check_files(
     ];
 
     let mounted: Vec<PathBuf> = mounted_directories(container).map(|(_, dir)| dir.into()).collect();
-    problems.extend(
-        mounted_directories(container)
-            .map(|(field, dir)| (field, root.mount_problem(dir.as_ref(), &mounted))),
-    );
-
+    for (field, dir) in mounted_directories(container) {
+        problems.push((field, root.mount_problem(dir.as_ref(), &mounted)));
+    }
     let violations = problems
         .into_iter()
-        .filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }));
-    let lacking =
+        .filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }))
+        .collect();
+
+    let mut warnings = Vec::new();
+    let unmapped =
         used_ids(Some(user), files)?.into_iter().find(|id| !ids.has(*id) && *id != u32::MAX);
-    let warning = lacking.map(|id| {
-        format!("{}; files with that ID will be owned by nobody", unmapped_id_message(id))
-    });
+    if let Some(id) = unmapped {
+        let message = unmapped_id_message(id);
+        warnings.push(format!("{message}; files with that ID will be owned by nobody"));
+    }
+    warnings.extend(image_warnings(image, &root));
 
-    let unkept = image
-        .volumes
-        .iter()
-        .take(MAX_CHECKED_VOLUMES)
-        .filter(|dir| root.resolve(dir.as_ref()).is_some());
-    let unkept = unkept.map(|dir| format!(
-        "the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount a volume \
-         or a tmpfs there"
-    ));
+    Ok(CheckContainerResponse { violations, warnings })
+}
 
-    let signal =
-        image.stop_signal.as_ref().filter(|name| signal_number(name).is_err()).map(|name| {
-            format!(
-                "the image's StopSignal {name:?} is not a valid signal, so SIGTERM is sent unless \
-                 `stopSignal` is set"
-            )
-        });
+/// Warns of the image's settings that won't have their usual effect.
+fn image_warnings(image: &ImageConfig, root: &RootView<'_>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for dir in image.volumes.iter().take(MAX_CHECKED_VOLUMES) {
+        if root.resolve(dir.as_ref()).is_some() {
+            warnings.push(format!(
+                "the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount \
+                 a volume or a tmpfs there"
+            ));
+        }
+    }
 
-    Ok(CheckContainerResponse {
-        violations: violations.collect(),
-        warnings: warning.into_iter().chain(unkept).chain(signal).collect(),
-    })
+    if let Some(name) = &image.stop_signal
+        && signal_number(name).is_err()
+    {
+        warnings.push(format!(
+            "the image's StopSignal {name:?} is not a valid signal, so SIGTERM is sent unless \
+             `stopSignal` is set"
+        ));
+    }
+    warnings
 }
 
 /// A container's mount paths, each with the manifest field that sets it.

@@ -73,16 +73,15 @@ async fn enforce(
     });
     let (mut now, failed) = scanned.await?;
 
-    let offenders =
-        failed.iter().map(|run| (run, FAILED_LAYER.to_owned())).chain(rules.offender(before, &now));
-    let offenders: Vec<_> = offenders.collect();
+    let mut offenders: Vec<_> = failed.iter().map(|run| (run, FAILED_LAYER.to_owned())).collect();
+    offenders.extend(rules.offender(before, &now));
+
     let mut freed_bytes = 0;
     for (run, reason) in offenders {
         let own = run.clone();
-        match lifecycle
-            .run_tracked(&run.0.instance, move |machine| evict(machine, &own, reason))
-            .await
-        {
+        let evicted =
+            lifecycle.run_tracked(&run.0.instance, move |machine| evict(machine, &own, reason));
+        match evicted.await {
             Ok(()) => freed_bytes += now.written_bytes[run],
             Err(error) => {
                 tracing::warn!(

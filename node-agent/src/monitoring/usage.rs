@@ -95,11 +95,15 @@ pub(crate) async fn run_sampler(
         let is_due = has_new_tasks
             || !is_known
             || boot_ms() + FAST_INTERVAL_MS / 2 >= before.at_ms + REPORT_INTERVAL_MS;
-        let sample = move |machine: &Machine| {
-            (is_due || is_memory_high(machine)).then(|| read(machine, &assignment)).transpose()
-        };
+        let sampled = machine.blocking(move |machine| {
+            if is_due || is_memory_high(machine) {
+                read(machine, &assignment).map(Some)
+            } else {
+                Ok(None)
+            }
+        });
 
-        match machine.blocking(sample).await {
+        match sampled.await {
             Ok(Some(now)) => {
                 has_new_tasks = before.at_ms == 0
                     || now.tasks.iter().any(|(id, running)| {
@@ -186,19 +190,21 @@ fn record(
 ) {
     let mut usage = NodeUsage::default();
     for (id, containers) in &now.tasks {
-        let pairs = containers
-            .iter()
-            .filter_map(|(number, now)| Some((&before.tasks.get(id)?.get(number)?.0, now)));
-        let each = pairs.map(|(earlier, (later, limit))| {
-            rates(earlier, later, *limit, now.at_ms - before.at_ms)
-        });
+        let mut each = Vec::new();
+        for (number, (later, limit)) in containers {
+            if let Some((earlier, _)) = before.tasks.get(id).and_then(|task| task.get(number)) {
+                each.push(rates(earlier, later, *limit, now.at_ms - before.at_ms));
+            }
+        }
 
-        // A restarting task keeps its history and counts as using nothing in the meantime.
-        let used = each
-            .reduce(combine)
-            .or_else(|| histories.tasks.get(&id.task).map(|_| TaskUsage::default()));
+        let used = match each.into_iter().reduce(combine) {
+            Some(used) => used,
+            // A restarting task keeps its history and counts as using nothing in the meantime.
+            None if histories.tasks.contains_key(&id.task) => TaskUsage::default(),
+            None => continue,
+        };
         let volume_bytes = now.volume_bytes[&id.task];
-        usage.tasks.extend(used.map(|used| (id.task.clone(), TaskUsage { volume_bytes, ..used })));
+        usage.tasks.insert(id.task.clone(), TaskUsage { volume_bytes, ..used });
     }
 
     // Keep the last value of non-task usage during a migration, whose overhead is brief and whose
@@ -208,9 +214,11 @@ fn record(
         .tasks
         .iter()
         .all(|(id, containers)| containers.is_empty() || usage.tasks.contains_key(&id.task));
-    let held =
-        histories.other.as_ref().filter(|_| is_migrating || !is_complete).map(|other| other.last);
-    usage.other = held.unwrap_or_else(|| non_task_usage(machine, usage.total(), before, now));
+    usage.other = match &histories.other {
+        Some(other) if is_migrating || !is_complete => other.last,
+        _ => non_task_usage(machine, usage.total(), before, now),
+    };
+
     histories.tasks.retain(|task, _| usage.tasks.contains_key(task));
 
     histories.record(&usage, machine.about.capacity, unix_ms());

@@ -224,7 +224,8 @@ impl FloatingIps {
 
             let is_unblocked = network.is_unblocked(&id.to_string()).await? == Some(true);
             // Nothing is awaited between these checks and the answer.
-            let (assignment, yielded) = (self.node.assignment(), self.yielded.lock());
+            let assignment = self.node.assignment();
+            let yielded = self.yielded.lock();
             let latest =
                 assignment.migrations.values().rfind(|migration| migration.task.task == id.task);
             let is_leaving = latest.is_some_and(|latest| {
@@ -232,10 +233,8 @@ impl FloatingIps {
             });
             has_served = is_unblocked || (has_served && is_leaving);
 
-            match (
-                has_served && self.node.task(id).is_ok_and(|task| self.has_lease(&task)),
-                requester,
-            ) {
+            let serves = has_served && self.node.task(id).is_ok_and(|task| self.has_lease(&task));
+            match (serves, requester) {
                 (false, _) => announced = 0,
                 (true, Some(requester)) => responder.reply(requester)?,
                 (true, None) if announced < ANNOUNCEMENTS => {

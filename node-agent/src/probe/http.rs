@@ -23,26 +23,29 @@ pub(super) async fn get(
 ) -> Result<(), ProbeFailure> {
     let address = stream.peer_addr().map_err(|error| failure(error.to_string()))?;
     let port = address.port();
+
+    let mut request = Request::get(path);
     let host = address.to_string();
     let defaults = [("host", host.as_str()), ("user-agent", "dray-probe"), ("connection", "close")];
-    let defaults = defaults
-        .into_iter()
-        .filter(|(name, _)| !headers.keys().any(|own| own.eq_ignore_ascii_case(name)));
-    let all = defaults.chain(headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-    let request = all
-        .fold(Request::get(path), |request, (name, value)| request.header(name, value))
+    for (name, value) in defaults {
+        if !headers.keys().any(|own| own.eq_ignore_ascii_case(name)) {
+            request = request.header(name, value);
+        }
+    }
+    for (name, value) in headers {
+        request = request.header(name.as_str(), value.as_str());
+    }
+    let request = request
         .body(String::new())
         .map_err(|error| failure(format!("invalid HTTP request for :{port}{path}: {error}")))?;
 
     let answer = match scheme {
         Scheme::Http => send(stream, request).await,
         Scheme::Https => {
-            let encrypted = tls::connect(stream, address.ip().into()).await;
-            send(
-                encrypted.map_err(|_| failure(format!("TLS handshake with :{port} failed")))?,
-                request,
-            )
-            .await
+            let encrypted = tls::connect(stream, address.ip().into())
+                .await
+                .map_err(|_| failure(format!("TLS handshake with :{port} failed")))?;
+            send(encrypted, request).await
         }
     };
     let status =

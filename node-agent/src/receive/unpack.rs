@@ -2,7 +2,7 @@
 //! at a time.
 
 use std::fs::{Metadata, Permissions, set_permissions};
-use std::io::Read;
+use std::io::{BufReader, Read};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
 use std::path::{Path, PathBuf};
@@ -101,36 +101,41 @@ pub(crate) fn unpack_round(
 
     if *archive == Archive::Checksums {
         let is_wanted = incoming.verify.is_none_or(|verify| verify == Verification::Contents);
-        anyhow::ensure!(is_wanted, "the source sent checksums that were not requested");
-        let list =
-            serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
-        return Ok(UnpackedArchive::Checksums(
-            list.with_context(|| "failed to parse the source's checksums")?,
-        ));
+        ensure!(is_wanted, "the source sent checksums that were not requested");
+        let list = serde_json::from_reader(BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)))
+            .with_context(|| "failed to parse the source's checksums")?;
+        return Ok(UnpackedArchive::Checksums(list));
     }
 
     if *archive == Archive::PageCache {
-        let cache =
-            serde_json::from_reader(std::io::BufReader::new(reader.take(PAGE_CACHE_BYTES_MAX)));
-        return Ok(UnpackedArchive::PageCache(
-            cache.with_context(|| "failed to parse the source's list of cached files")?,
-        ));
+        let cache = serde_json::from_reader(BufReader::new(reader.take(PAGE_CACHE_BYTES_MAX)))
+            .with_context(|| "failed to parse the source's list of cached files")?;
+        return Ok(UnpackedArchive::PageCache(cache));
     }
 
     machine.failpoint_blocking("target-unpacking")?;
     let mut files = match files {
         Some(files) => files,
-        None => ArchiveDestination::Tree(open_tree(
-            machine,
-            incoming,
-            id,
-            archive,
-            &empty_dir(machine, id, archive)?,
-        )?),
+        None => {
+            let dir = empty_dir(machine, id, archive)?;
+            ArchiveDestination::Tree(open_tree(machine, incoming, id, archive, &dir)?)
+        }
     };
 
     let mut reader = machine.limits.reserve.guard(reader);
     files.apply(&mut reader, is_precopy)?;
+    adapt_files(machine, incoming, id, archive)?;
+
+    Ok(UnpackedArchive::Files(files))
+}
+
+/// Checks the files of an archive that has just been unpacked, and gives them this node's IDs.
+fn adapt_files(
+    machine: &Machine,
+    incoming: &IncomingTask,
+    id: &InstanceContainer,
+    archive: &Archive,
+) -> Result<()> {
     match archive {
         Archive::Checkpoint => {
             let ids = machine.root_id(incoming.ip)?;
@@ -159,8 +164,7 @@ pub(crate) fn unpack_round(
         | Archive::Blocks(_)
         | Archive::Sidecar(..) => {}
     }
-
-    Ok(UnpackedArchive::Files(files))
+    Ok(())
 }
 
 /// Opens the empty directory that one of a container's archives is written to.

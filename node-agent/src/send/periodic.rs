@@ -119,18 +119,7 @@ pub(crate) async fn run_preflights(
     loop {
         let now = Instant::now();
         let reports = reports.borrow().clone();
-        let mut before = std::mem::take(&mut schedules);
-        for task in reports.tasks.values().filter(|task| is_undisturbed(task)) {
-            let run = (InstanceId { task: task.task.clone(), epoch: task.epoch }, task.restarts);
-            let mut schedule = before.remove(&run).unwrap_or_else(|| Schedule::new(now));
-            if source.rechecks.take(&run.0).is_some() {
-                schedule.expedite(now);
-            }
-            schedules.insert(run, schedule);
-        }
-        for marked in [&source.rechecks, &source.aborted_pre_restores] {
-            marked.lock().retain(|id, ()| reports.tasks.values().any(|task| task.task == id.task));
-        }
+        schedules = reschedule(&source, &reports, schedules, now);
 
         let next = schedules
             .iter_mut()
@@ -140,6 +129,7 @@ pub(crate) async fn run_preflights(
             sleep(TICK).await;
             continue;
         };
+
         let checker = source.clone();
         let is_thorough = schedule.is_thorough;
         let found = source
@@ -159,6 +149,29 @@ pub(crate) async fn run_preflights(
 
         sleep(schedule.pause_after(took, Instant::now())).await;
     }
+}
+
+/// Returns a schedule for each run of a task that can be checked now, and forgets the others.
+fn reschedule(
+    source: &MigrationSource,
+    reports: &StatusReports,
+    mut before: BTreeMap<(InstanceId, u32), Schedule>,
+    now: Instant,
+) -> BTreeMap<(InstanceId, u32), Schedule> {
+    let mut schedules = BTreeMap::new();
+    for task in reports.tasks.values().filter(|task| is_undisturbed(task)) {
+        let run = (InstanceId { task: task.task.clone(), epoch: task.epoch }, task.restarts);
+        let mut schedule = before.remove(&run).unwrap_or_else(|| Schedule::new(now));
+        if source.rechecks.take(&run.0).is_some() {
+            schedule.expedite(now);
+        }
+        schedules.insert(run, schedule);
+    }
+
+    for marked in [&source.rechecks, &source.aborted_pre_restores] {
+        marked.lock().retain(|id, ()| reports.tasks.values().any(|task| task.task == id.task));
+    }
+    schedules
 }
 
 fn is_undisturbed(task: &TaskReport) -> bool {
@@ -187,20 +200,15 @@ fn find_blockers(
     // A dry run only warns about these.
     blockers.retain(|blocker| !blocker.is_exec() && !blocker.is_passing_fork());
 
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let limit_ms = policy.map(|policy| {
-        predicted_freeze_limit_ms(
-            ms(policy.downtime_budget),
-            policy.max_downtime.map(ms),
-            policy.on_timeout,
-        )
-    });
-    let long_freeze = limit_ms.and_then(|limit_ms| {
-        source.history.check_freeze(&id.task, &candidate.report.counts, limit_ms)
-    });
-    blockers.extend(long_freeze);
-
     let Some(policy) = policy else { return Ok(blockers) };
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let limit_ms = predicted_freeze_limit_ms(
+        ms(policy.downtime_budget),
+        policy.max_downtime.map(ms),
+        policy.on_timeout,
+    );
+    blockers.extend(source.history.check_freeze(&id.task, &candidate.report.counts, limit_ms));
+
     let is_forced = policy.engine == MigrationEngine::PreRestore;
     if is_forced || blockers.iter().any(Blocker::only_blocks_criu) {
         let is_plain = matches!(policy.mode, MigrationMode::Auto | MigrationMode::PreCopy)

@@ -104,12 +104,13 @@ impl TransientBlockers {
 
         let is_overdue = is_urgent
             && self.urgent_at.get_or_insert_with(Instant::now).elapsed() >= URGENT_TIMEOUT;
-        let has_expired = |blocker: &&Blocker| {
-            is_overdue
-                || self.blocked_since[&blocker.timeout()].elapsed()
-                    >= blocker.timeout().unwrap_or_default()
-        };
-        let expired: Vec<_> = self.found.iter().filter(has_expired).cloned().collect();
+        let mut expired = Vec::new();
+        for blocker in &self.found {
+            let timeout = blocker.timeout();
+            if is_overdue || self.blocked_since[&timeout].elapsed() >= timeout.unwrap_or_default() {
+                expired.push(blocker.clone());
+            }
+        }
         ensure_no_blockers(&expired)
             .with_context(|| format!("gave up after waiting {} s", waited.as_secs()))?;
 
@@ -117,7 +118,8 @@ impl TransientBlockers {
             execs.end_after(if is_urgent { Duration::ZERO } else { EXEC_GRACE });
         }
 
-        if waited >= RECHECK_INTERVAL && !std::mem::replace(&mut self.is_announced, true) {
+        if waited >= RECHECK_INTERVAL && !self.is_announced {
+            self.is_announced = true;
             let message = format!("the freeze is postponed: {}", summarize(&self.found));
             self.node.warn(Some(&self.candidate.member.instance.task), "MigrationWaiting", message);
         }

@@ -95,17 +95,19 @@ fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
     let finished = member.finished(&agent.machine);
     let restarts = finished.as_ref().is_some_and(|finished| finished.restart.is_some());
 
-    let own = state
-        .and_then(|state| state.exit)
-        .map(|exit| model_exit(&exit))
-        .or(finished.map(|one| one.exit));
-
+    let own_exit = match state.and_then(|state| state.exit) {
+        Some(exit) => Some(model_exit(&exit)),
+        None => finished.map(|one| one.exit),
+    };
     // If an init container failed, the other containers never start.
-    let exit = exit_cause(&agent.machine, id).filter(|_| !runs).map(|cause| cause.exit).or(own);
-    let ill = task_health(&agent.machine, id).is_unhealthy();
-    restart.is_some_and(|restart| {
-        restarts || exit.is_none_or(|exit| should_restart(&restart, &exit, ill))
-    })
+    let exit = match exit_cause(&agent.machine, id) {
+        Some(cause) if !runs => Some(cause.exit),
+        _ => own_exit,
+    };
+
+    let Some(restart) = restart else { return false };
+    let is_unhealthy = task_health(&agent.machine, id).is_unhealthy();
+    restarts || exit.is_none_or(|exit| should_restart(&restart, &exit, is_unhealthy))
 }
 
 /// Sends the requested log lines. When following, continues for as long as `may_grow` returns true.

@@ -70,7 +70,10 @@ pub(super) async fn preflight(
         source.rechecks.put(&id, ());
     }
 
-    findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
+    if params.is_postcopy() {
+        findings.push(postcopy_warning(params));
+    }
+
     let known = PastCosts {
         bandwidth: source.history.bandwidth(&target),
         fixed: source.history.freeze_time(&task, inspection.engine, counts),

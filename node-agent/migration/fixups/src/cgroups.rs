@@ -89,20 +89,39 @@ pub fn unsupported(freezer: &Freezer) -> io::Result<Option<PathBuf>> {
     }
 
     let all = cgroup::processes(freezer.dir())?;
-    let mut files =
-        all.iter().skip(1).flat_map(|(dir, _)| FIXED.map(|(name, value)| (dir.join(name), value)));
-    let found = files.find(|(file, value)| {
-        fs::read_to_string(file)
-            .map_or_else(|cause| !cgroup::is_gone(&cause), |text| text.trim() != *value)
-    });
+    let Some(file) = changed_setting(&all).or_else(|| processes_beside_children(&all)) else {
+        return Ok(None);
+    };
+    Ok(file.strip_prefix(freezer.dir()).ok().map(Path::to_owned))
+}
 
-    // The kernel reports a cgroup as frozen once its children are, whatever its own processes are
-    // doing.
-    let has_both =
-        |pair: &&[(PathBuf, Vec<i32>)]| !pair[0].1.is_empty() && pair[1].0.starts_with(&pair[0].0);
-    let inner = || Some(all.windows(2).find(has_both)?[0].0.join("cgroup.procs"));
-    let found = found.map(|(file, _)| file).or_else(inner);
-    Ok(found.and_then(|file| Some(file.strip_prefix(freezer.dir()).ok()?.to_owned())))
+/// Finds a file below the top cgroup that lacks its value in [`FIXED`], or can't be read.
+fn changed_setting(cgroups: &[(PathBuf, Vec<i32>)]) -> Option<PathBuf> {
+    for (dir, _) in cgroups.iter().skip(1) {
+        for (name, value) in FIXED {
+            let file = dir.join(name);
+            let is_changed = match fs::read_to_string(&file) {
+                Ok(text) => text.trim() != value,
+                Err(cause) => !cgroup::is_gone(&cause),
+            };
+            if is_changed {
+                return Some(file);
+            }
+        }
+    }
+    None
+}
+
+/// Finds the `cgroup.procs` of a cgroup that has both processes and children. The kernel reports a
+/// cgroup as frozen once its children are, whatever its own processes are doing.
+fn processes_beside_children(cgroups: &[(PathBuf, Vec<i32>)]) -> Option<PathBuf> {
+    // A cgroup's first child directly follows it.
+    for ((dir, pids), (next, _)) in cgroups.iter().zip(cgroups.iter().skip(1)) {
+        if !pids.is_empty() && next.starts_with(dir) {
+            return Some(dir.join("cgroup.procs"));
+        }
+    }
+    None
 }
 
 /// Whether a container manages the cgroups below its own.

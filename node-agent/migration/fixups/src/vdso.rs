@@ -129,12 +129,12 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
             *budget_bytes -= bytes;
 
             let found = frames::search(&memory, stack)?;
-            addresses.extend(
-                found
-                    .iter()
-                    .map(|frame| frame.instruction_pointer)
-                    .filter(|address| vdso.contains(*address)),
-            );
+            for frame in &found {
+                if vdso.contains(frame.instruction_pointer) {
+                    addresses.insert(frame.instruction_pointer);
+                }
+            }
+
             let Some(first) = found.iter().rfind(|frame| frame.switches_stack) else { break };
             stack = used_stack(first.stack_pointer, tops, &mappings);
         }

@@ -49,7 +49,7 @@ use std::time::Instant;
 
 use absent::AbsentPages;
 pub use attach::AttachError;
-use attach::{Attached, RestoredProcess};
+use attach::RestoredProcess;
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 use dray_linux::process::{has_exited, pidfd};
 use dray_process::error::chain;
@@ -65,7 +65,7 @@ use serve::{FaultServer, PagerStats};
 use thiserror::Error;
 
 use crate::dirty::process::container_pid;
-use crate::pages::{ProcessPages, SealedStore, UnsealError};
+use crate::pages::{SealedStore, UnsealError};
 
 /// Maximum size of an encoded [`PagerReport`].
 const REPORT_BYTES_MAX: usize = 4096;
@@ -264,11 +264,12 @@ fn attach<'a>(
         Ok((process, process.attach(device.as_fd(), &stored)?, stored))
     });
     let attached = attached.into_iter().collect::<Result<Vec<_>, AttachError>>()?;
-    let eager_extents = |(_, attached, stored): &(RestoredProcess, Attached, ProcessPages)| {
-        let extents = attached.eager.iter().flat_map(|span| stored.pages.within(span));
-        extents.collect::<Vec<_>>()
-    };
-    fetcher.fetch(&store, &attached.iter().flat_map(eager_extents).collect::<Vec<_>>())?;
+
+    let mut eager = Vec::new();
+    for (_, attached, stored) in &attached {
+        eager.extend(attached.eager.iter().flat_map(|span| stored.pages.within(span)));
+    }
+    fetcher.fetch(&store, &eager)?;
 
     let filled = map_in_parallel(&attached, |(process, attached, stored)| {
         process.fill_eager(attached, stored, &store)

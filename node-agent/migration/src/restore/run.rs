@@ -121,27 +121,7 @@ impl<'a> RestoreRun<'a> {
                 self.phases.network = self.lap();
                 result
             }
-            CriuEvent::PostRestore => {
-                self.inputs.cgroups.populate(&self.freezer()?).map_err(|error| refusal(&error))?;
-                std::mem::take(&mut self.inputs.seals)
-                    .add()
-                    .context("seal a memfd")
-                    .map_err(|error| refusal(&error))?;
-                self.load_expected()?;
-
-                // Comes second, because replacing a descriptor releases its locks.
-                self.reacquire_locks()?;
-                let post_restore_time = self.lap();
-                self.phases.restore += post_restore_time;
-
-                let result = (self.hook)(notification);
-                for expected in self.expected.iter_mut() {
-                    expected.start_early_inspection(self.spec.verify);
-                }
-
-                self.phases.held = self.lap();
-                result
-            }
+            CriuEvent::PostRestore => self.post_restore(notification),
             CriuEvent::PreResume => (self.hook)(notification)
                 .and_then(|()| self.freeze())
                 .inspect_err(|_| self.kill_with_criu()),
@@ -153,6 +133,28 @@ impl<'a> RestoreRun<'a> {
             }
             _ => (self.hook)(notification),
         }
+    }
+
+    fn post_restore(&mut self, notification: CriuNotification) -> HookResult {
+        self.inputs.cgroups.populate(&self.freezer()?).map_err(|error| refusal(&error))?;
+        std::mem::take(&mut self.inputs.seals)
+            .add()
+            .context("seal a memfd")
+            .map_err(|error| refusal(&error))?;
+        self.load_expected()?;
+
+        // Comes second, because replacing a descriptor releases its locks.
+        self.reacquire_locks()?;
+        let post_restore_time = self.lap();
+        self.phases.restore += post_restore_time;
+
+        let result = (self.hook)(notification);
+        for expected in self.expected.iter_mut() {
+            expected.start_early_inspection(self.spec.verify);
+        }
+
+        self.phases.held = self.lap();
+        result
     }
 
     fn freezer(&self) -> Result<Freezer, HookRefusal> {

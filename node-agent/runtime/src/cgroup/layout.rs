@@ -204,12 +204,17 @@ fn own_cgroup(
             }
             _other => continue,
         };
-        controllers.retain(|c| {
-            !hierarchies.iter().any(|h| h.version == version && h.controllers.contains(c))
-        });
+
+        // A hierarchy can be mounted more than once.
+        for known in hierarchies.iter().filter(|known| known.version == version) {
+            controllers.retain(|controller| !known.controllers.contains(controller));
+        }
+        if controllers.is_empty() {
+            continue;
+        }
 
         let own = paths.iter().find(|(names, _)| names.split(',').any(|name| name == key));
-        if let (Some((_, path)), false) = (own, controllers.is_empty()) {
+        if let Some((_, path)) = own {
             let dir = directory_of(&mount, version, path);
             hierarchies.push(Hierarchy { version, controllers, mount_point: mount.point, dir });
         }

@@ -91,24 +91,7 @@ pub(super) fn add(
     assignment: &Assignment,
     skips_frozen: bool,
 ) {
-    let links = Links::read();
-    let owned = assignment
-        .tasks
-        .values()
-        .flat_map(|task| InstanceContainer::containers(&task.instance(), task));
-
-    // A migration carries the counters as of its freeze, but they still creep up here, and would
-    // then go back.
-    let may_leave =
-        |task| skips_frozen || assignment.migrations.values().any(|one| one.task.task == task);
-    let samples = owned.filter_map(|(member, spec)| {
-        let (usage, totals) =
-            read_totals(machine, &member, &links).ok().filter(|(usage, _)| usage.pids > 0)?;
-        let is_skipped = may_leave(member.instance.task.clone())
-            && machine.cgroup(&member).is_frozen().unwrap_or(true);
-        (!is_skipped).then(|| Sample { labels: labels(&member, spec), spec, usage, totals })
-    });
-    let samples: Vec<Sample<'_>> = samples.collect();
+    let samples = read_samples(machine, assignment, skips_frozen);
     add_gauges(scrape, &samples);
 
     for (counters, label) in
@@ -124,6 +107,37 @@ pub(super) fn add(
             });
         }
     }
+}
+
+fn read_samples<'a>(
+    machine: &Machine,
+    assignment: &'a Assignment,
+    skips_frozen: bool,
+) -> Vec<Sample<'a>> {
+    let links = Links::read();
+    let owned = assignment
+        .tasks
+        .values()
+        .flat_map(|task| InstanceContainer::containers(&task.instance(), task));
+
+    let mut samples = Vec::new();
+    for (member, spec) in owned {
+        let Ok((usage, totals)) = read_totals(machine, &member, &links) else { continue };
+        if usage.pids == 0 {
+            continue;
+        }
+
+        // A migration carries the counters as of its freeze, but they still creep up here, and
+        // would then go back.
+        let is_migrating =
+            assignment.migrations.values().any(|one| one.task.task == member.instance.task);
+        if (skips_frozen || is_migrating) && machine.cgroup(&member).is_frozen().unwrap_or(true) {
+            continue;
+        }
+
+        samples.push(Sample { labels: labels(&member, spec), spec, usage, totals });
+    }
+    samples
 }
 
 fn add_gauges(scrape: &mut Scrape, samples: &[Sample<'_>]) {

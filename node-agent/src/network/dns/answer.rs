@@ -55,12 +55,11 @@ pub(super) fn answer(
             address.map(|address| reverse_lookup(catalog, ranges, own, address, kind))
         }
         host => {
-            let tasks = host
-                .strip_prefix(&["tasks"])
-                .and_then(|workload| service(catalog, &full(workload)));
-            let addresses = tasks
-                .map(|(_, service)| service.ready().collect())
-                .or_else(|| find(catalog, &full(host)));
+            let workload = host.strip_prefix(&["tasks"]);
+            let addresses = match workload.and_then(|workload| service(catalog, &full(workload))) {
+                Some((_, service)) => Some(service.ready().collect()),
+                None => find(catalog, &full(host)),
+            };
             addresses.map(|addresses| records(addresses, kind))
         }
     };

@@ -129,29 +129,24 @@ impl EndpointMap {
                 continue;
             }
 
-            let later = self
-                .followed
-                .get(address)
-                .copied()
-                .flatten()
-                .filter(|reported| reported.index > index);
-            let reported =
-                later.or((*node != self.here).then_some(ReportedLocation { node: *node, index }));
+            let reported = match self.followed.get(address) {
+                Some(Some(reported)) if reported.index > index => Some(*reported),
+                _ if *node == self.here => None,
+                _ => Some(ReportedLocation { node: *node, index }),
+            };
             let is_followed = self.followed.insert(*address, reported).is_some();
             if !is_followed || reported.is_none() {
                 self.unsent.subscribe.insert(*address);
             }
         }
 
-        let is_new = |(address, node): &(&Ipv4Addr, &Ipv4Addr)| before.get(*address) != Some(*node);
-        let gone = before.keys().filter(|address| !self.assigned.contains_key(*address));
-        self.assigned
-            .iter()
-            .filter(is_new)
-            .map(|(address, _)| address)
-            .chain(gone)
-            .copied()
-            .collect()
+        let mut changed = BTreeSet::new();
+        for address in self.assigned.keys().chain(before.keys()) {
+            if self.assigned.get(address) != before.get(address) {
+                changed.insert(*address);
+            }
+        }
+        changed
     }
 
     /// Resets the Raft log indexes of the cached endpoint locations, so that any scheduler's update

@@ -67,28 +67,40 @@ impl Hook<'_> {
             // An earlier call may have taken long.
             let is_held = self.held().get(&address) == Some(&id);
             let is_first = !self.ips.acquired.borrow().contains_key(&address);
-            if is_held
-                && (is_first
-                    || self.repeats.get(&address).is_some_and(|due| *due <= Instant::now()))
-            {
-                let called =
-                    async { self.save().and(self.call("acquire", address, &id).await) }.await;
-                if called.is_ok() {
-                    self.ips.acquired.send_modify(|acquired| drop(acquired.insert(address, id)));
-                    self.repeats.remove(&address);
-                    self.repeats.extend(is_first.then(|| (address, Instant::now() + HOOK_TIMEOUT)));
-                }
-                result = called.and(result);
+            let is_repeat_due =
+                self.repeats.get(&address).is_some_and(|due| *due <= Instant::now());
+
+            if is_held && (is_first || is_repeat_due) {
+                result = self.acquire(address, id, is_first).await.and(result);
             } else if !is_held && at.elapsed() >= RELEASE_DELAY {
-                let called = self.call("release", address, &id).await;
-                result = called
-                    .map(|()| drop(self.seen.remove(&address)))
-                    .and_then(|()| self.save())
-                    .and(result);
+                result = self.release(address, &id).await.and(result);
             }
         }
 
         result
+    }
+
+    async fn acquire(&mut self, address: Ipv4Addr, id: InstanceId, is_first: bool) -> Result<()> {
+        // The hook is called even if the addresses can't be saved.
+        let saved = self.save();
+        let called = self.call("acquire", address, &id).await;
+        saved.and(called)?;
+
+        self.ips.acquired.send_modify(|acquired| {
+            acquired.insert(address, id);
+        });
+        if is_first {
+            self.repeats.insert(address, Instant::now() + HOOK_TIMEOUT);
+        } else {
+            self.repeats.remove(&address);
+        }
+        Ok(())
+    }
+
+    async fn release(&mut self, address: Ipv4Addr, id: &InstanceId) -> Result<()> {
+        self.call("release", address, id).await?;
+        self.seen.remove(&address);
+        self.save()
     }
 
     fn held(&self) -> BTreeMap<Ipv4Addr, InstanceId> {

@@ -23,37 +23,52 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
         remove_forgotten_bases(machine, &previous, &assigned).await;
         previous = assigned.clone();
 
-        let mut gone = BTreeSet::new();
-        let mut missed = false;
-        // Delete volumes only on an assignment from a leader: the persisted assignment may be
-        // stale.
-        let orders = assigned.volumes.iter().filter(|_| assigned.generation > 0);
-        for (dir, _) in orders.filter(|(_, action)| **action == VolumeAction::Discard) {
-            let name = dir.clone();
-            match machine.blocking(move |machine| discard(machine, &name)).await {
-                Ok(()) => drop(gone.insert(dir.clone())),
-                Err(error) => {
-                    tracing::debug!(volume = %dir, "failed to remove volume: {error:#}");
-                    missed = true;
-                }
-            }
-        }
+        let (gone, mut missed) = discard_ordered(machine, &assigned).await;
         publish(discarded, gone);
 
         for dir in assigned.volumes.keys().filter(|dir| is_unused_base(&assigned, dir)) {
             let node = node.clone();
             let dir = dir.clone();
-            missed |= machine
-                .blocking(move |machine| mark_incomplete(machine, &node, &dir))
-                .await
-                .is_err();
+            let marked =
+                machine.blocking(move |machine| mark_incomplete(machine, &node, &dir)).await;
+            missed |= marked.is_err();
         }
+
         tokio::select! {
             // Cancel-safe: if the timer fires first, the next call still sees the change.
             changed = assignment.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(DISCARD_RETRY_DELAY), if missed => {}
         }
     }
+}
+
+/// Deletes the volumes that an assignment discards. Returns those that are gone, and whether any
+/// remains.
+async fn discard_ordered(machine: &Machine, assigned: &Assignment) -> (BTreeSet<VolumeDir>, bool) {
+    let mut gone = BTreeSet::new();
+    let mut missed = false;
+    // Delete volumes only on an assignment from a leader: the persisted assignment may be stale.
+    if assigned.generation == 0 {
+        return (gone, missed);
+    }
+
+    for (dir, action) in &assigned.volumes {
+        if *action != VolumeAction::Discard {
+            continue;
+        }
+
+        let name = dir.clone();
+        match machine.blocking(move |machine| discard(machine, &name)).await {
+            Ok(()) => {
+                gone.insert(dir.clone());
+            }
+            Err(error) => {
+                tracing::debug!(volume = %dir, "failed to remove volume: {error:#}");
+                missed = true;
+            }
+        }
+    }
+    (gone, missed)
 }
 
 fn is_unused_base(assignment: &Assignment, dir: &VolumeDir) -> bool {

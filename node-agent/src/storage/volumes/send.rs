@@ -9,6 +9,7 @@
 //! snapshot.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -91,14 +92,14 @@ pub(super) async fn run(volumes: &VolumeService) {
         });
 
         for (group, order) in wanted {
-            sending.entry(group).or_insert_with(|| {
+            if let Entry::Vacant(entry) = sending.entry(group) {
                 let volumes = volumes.clone();
                 let spec = order.clone();
                 let cancel = CancellationToken::new();
                 let guard = cancel.clone().drop_guard();
                 tasks.spawn(Replicator { volumes, spec, cancel, failures: Arc::default() }.run());
-                (order, guard)
-            });
+                entry.insert((order, guard));
+            }
         }
 
         tokio::select! {

@@ -56,31 +56,37 @@ pub(super) fn terminals(processes: &[ProcessTerminals]) -> Vec<Terminal> {
 
 /// Returns the uses of terminals that block a migration.
 pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> {
-    let aliases =
-        || descriptors(processes).filter(|(_, open)| open.device == TerminalDevice::Alias);
-    let former = aliases().find(|(of, open)| open.number.is_none() || open.number != of.terminal);
-    let has_no_session = |number| {
-        holder(number, TerminalDevice::Master, processes).is_none()
-            && session(number, processes).is_none()
-    };
+    let mut blockers = Vec::new();
+    for process in processes {
+        let lacks_opener = |number| opener(number, processes).is_none();
+        if process.is_leader && process.terminal.is_some_and(lacks_opener) {
+            blockers.push((process.name.clone(), TerminalBlocker::NotOpen));
+        }
+    }
 
     let living: BTreeSet<u32> =
         descriptors(processes).filter_map(|(_, open)| open.size.and(open.number)).collect();
-    let no_session = living.into_iter().filter(|number| has_no_session(*number));
-    let leaders = processes.iter().filter(|process| process.is_leader);
+    for number in living {
+        if holder(number, TerminalDevice::Master, processes).is_none()
+            && session(number, processes).is_none()
+            && let Some(process) = holder(number, TerminalDevice::Slave, processes)
+        {
+            blockers.push((process.name.clone(), TerminalBlocker::NoSession));
+        }
+    }
 
-    leaders
-        .filter(|leader| leader.terminal.is_some_and(|number| opener(number, processes).is_none()))
-        .map(|leader| (leader, TerminalBlocker::NotOpen))
-        .chain(no_session.filter_map(|number| {
-            Some((holder(number, TerminalDevice::Slave, processes)?, TerminalBlocker::NoSession))
-        }))
-        .chain(former.map(|(process, _)| (process, TerminalBlocker::Former)))
-        .chain(
-            aliases().nth(DEV_TTY_FDS_MAX).map(|(process, _)| (process, TerminalBlocker::TooMany)),
-        )
-        .map(|(process, blocker)| (process.name.clone(), blocker))
-        .collect()
+    let aliases: Vec<_> =
+        descriptors(processes).filter(|(_, open)| open.device == TerminalDevice::Alias).collect();
+    let former =
+        aliases.iter().find(|(of, open)| open.number.is_none() || open.number != of.terminal);
+    if let Some((process, _)) = former {
+        blockers.push((process.name.clone(), TerminalBlocker::Former));
+    }
+    if let Some((process, _)) = aliases.get(DEV_TTY_FDS_MAX) {
+        blockers.push((process.name.clone(), TerminalBlocker::TooMany));
+    }
+
+    blockers
 }
 
 /// Returns the ioctls, by host PID, that bring the restored session of a terminal to the `wanted`

@@ -367,23 +367,26 @@ fn not_accepted(
 fn locked(facts: &ContainerFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
     let fds = facts.processes.iter().flat_map(|process| &process.descriptors);
     let own: BTreeSet<&locks::LockEntry> = fds.flat_map(|fd| &fd.locks).collect();
-    let is_foreign = |lock: &&locks::LockEntry| {
-        lock.holder > 0 && !members.contains(&lock.holder) && !own.contains(lock)
-    };
-    let foreign = facts.locks.iter().filter(is_foreign);
 
-    let opener = |file| {
-        let all =
-            facts.processes.iter().flat_map(|one| one.descriptors.iter().map(move |fd| (one, fd)));
-        all.clone().find(|(_, fd)| fd.file == file)
-    };
+    let mut blockers = Vec::new();
+    for lock in &facts.locks {
+        let is_foreign = lock.holder > 0 && !members.contains(&lock.holder) && !own.contains(lock);
+        if is_foreign && let Some((process, fd)) = first_opener(facts, lock.file) {
+            blockers.push(Blocker::Locked {
+                process: process.name.clone(),
+                path: PathBuf::from(&fd.link),
+                by: lock.holder,
+            });
+        }
+    }
+    blockers
+}
 
-    let blocker = |(process, fd): (&ProcessFacts, &Descriptor), by| Blocker::Locked {
-        process: process.name.clone(),
-        path: PathBuf::from(&fd.link),
-        by,
-    };
-    foreign.filter_map(|lock| Some(blocker(opener(lock.file)?, lock.holder))).collect()
+fn first_opener(facts: &ContainerFacts, file: (u64, u64)) -> Option<(&ProcessFacts, &Descriptor)> {
+    facts.processes.iter().find_map(|process| {
+        let fd = process.descriptors.iter().find(|fd| fd.file == file)?;
+        Some((process, fd))
+    })
 }
 
 #[cfg(test)]

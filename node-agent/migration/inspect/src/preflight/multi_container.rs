@@ -66,23 +66,24 @@ pub fn have_unix_connection<'a>(
 ) -> Result<bool, PreflightError> {
     let mut owners = BTreeMap::new();
     for (number, freezer) in containers.enumerate() {
-        let files = freezer
-            .pids()?
-            .into_iter()
-            .flat_map(descriptors)
-            .filter_map(|fd| fs::metadata(fd.path()).ok());
-        owners.extend(
-            files.filter(|file| file.file_type().is_socket()).map(|socket| (socket.ino(), number)),
-        );
+        for fd in freezer.pids()?.into_iter().flat_map(descriptors) {
+            if let Ok(file) = fs::metadata(fd.path())
+                && file.file_type().is_socket()
+            {
+                owners.insert(file.ino(), number);
+            }
+        }
     }
 
     let sockets = diag::unix_sockets(init).map_err(|cause| PreflightError::Init { init, cause })?;
-    let mut pairs = sockets.iter().flat_map(|(inode, socket)| {
-        socket.peer.iter().chain(&socket.waiting).map(move |other| (inode, other))
-    });
-    Ok(pairs.any(|(one, other)| {
-        owners.get(one).zip(owners.get(other)).is_some_and(|(one, other)| one != other)
-    }))
+    for (inode, socket) in &sockets {
+        let Some(owner) = owners.get(inode) else { continue };
+        let mut peers = socket.peer.iter().chain(&socket.waiting);
+        if peers.any(|peer| owners.get(peer).is_some_and(|other| other != owner)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {

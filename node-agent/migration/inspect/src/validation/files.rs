@@ -95,10 +95,13 @@ pub(super) fn check(
     }
 
     let mut seen = BTreeSet::new();
-    let mut distinct = named.values().filter(|file| {
-        seen.insert((file.path.as_os_str(), file.final_symlink == FinalSymlink::Followed))
-    });
-    distinct.try_for_each(|file| tree.check(&file.path, file.final_symlink).map(drop))
+    for file in named.values() {
+        let is_followed = file.final_symlink == FinalSymlink::Followed;
+        if seen.insert((file.path.as_os_str(), is_followed)) {
+            tree.check(&file.path, file.final_symlink)?;
+        }
+    }
+    Ok(())
 }
 
 fn add_named_file(

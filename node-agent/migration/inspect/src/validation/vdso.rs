@@ -117,29 +117,34 @@ fn symbols_in_bounds(vdso: &[u8]) -> Option<bool> {
     const STRINGS: usize = 5;
     const SYMBOLS: usize = 6;
 
+    // The offsets and sizes are those of `Elf64_Ehdr`, `Elf64_Phdr`, `Elf64_Dyn` and `Elf64_Sym`
+    // (elf(5)).
     let header = vdso.get(..64).filter(|header| header.starts_with(b"\x7fELF\x02"))?;
-    let segments =
-        vdso.get(number(&header[32..40])..)?.chunks_exact(56).take(number(&header[56..58]));
-    let segment = |kind: u32| only(segments.clone().filter(|one| one[..4] == kind.to_le_bytes()));
-    let loaded_at = &segment(libc::PT_LOAD)?[16..24];
-    let dynamic = &segment(libc::PT_DYNAMIC)?[8..16];
-    let tags =
-        vdso.get(number(dynamic)..)?.chunks_exact(16).take_while(|tag| number(&tag[..8]) != 0);
-    let table = |kind| {
-        vdso.get(number(&only(tags.clone().filter(|tag| number(&tag[..8]) == kind))?[8..])..)
-    };
-    let strings = table(STRINGS)?;
+    let segments_offset = number(&header[32..40]);
+    let segment_count = number(&header[56..58]);
+    let segments = vdso.get(segments_offset..)?.chunks_exact(56).take(segment_count);
 
-    let is_used = |symbol: &&[u8]| {
-        let name = strings.get(number(&symbol[..4])..).unwrap_or_default();
-        let is_function_or_global = symbol[4] & 0xf == 2 || symbol[4] >> 4 == 1;
-        is_function_or_global && (name.starts_with(b"__vdso_") || name.starts_with(b"__kernel_"))
-    };
-    let mut used = table(SYMBOLS)?.chunks_exact(24).filter(is_used);
-    Some(
-        number(loaded_at) == 0
-            && used.all(|symbol| number(&symbol[8..16]) <= vdso.len() - JUMP_BYTES),
-    )
+    let segment = |kind: u32| only(segments.clone().filter(|one| one[..4] == kind.to_le_bytes()));
+    let load_address = number(&segment(libc::PT_LOAD)?[16..24]);
+    let dynamic = vdso.get(number(&segment(libc::PT_DYNAMIC)?[8..16])..)?;
+    let strings = vdso.get(table_offset(dynamic, STRINGS)?..)?;
+    let symbols = vdso.get(table_offset(dynamic, SYMBOLS)?..)?;
+
+    let mut used = symbols.chunks_exact(24).filter(|symbol| is_used_symbol(symbol, strings));
+    Some(load_address == 0 && used.all(|symbol| number(&symbol[8..16]) <= vdso.len() - JUMP_BYTES))
+}
+
+/// Returns the value of the only entry with this tag in an ELF dynamic section.
+fn table_offset(dynamic: &[u8], tag: usize) -> Option<usize> {
+    let entries = dynamic.chunks_exact(16).take_while(|entry| number(&entry[..8]) != 0);
+    let entry = only(entries.filter(|entry| number(&entry[..8]) == tag))?;
+    Some(number(&entry[8..]))
+}
+
+fn is_used_symbol(symbol: &[u8], strings: &[u8]) -> bool {
+    let name = strings.get(number(&symbol[..4])..).unwrap_or_default();
+    let is_function_or_global = symbol[4] & 0xf == 2 || symbol[4] >> 4 == 1;
+    is_function_or_global && (name.starts_with(b"__vdso_") || name.starts_with(b"__kernel_"))
 }
 
 /// Returns whether `vdso` is identical to this kernel's. Such a vDSO is accepted even if it fails

@@ -116,28 +116,30 @@ fn mount_violation(
     // If several mounts share a mount point, the last one is on top.
     let mounted: BTreeMap<PathBuf, &str> =
         mounts(mountinfo).map(|mount| (mount.point, mount.options)).collect();
-    let options = |path: &Path| mounted.get(path);
     let root = Path::new("/");
 
-    let is_known = |path: &Path| {
-        path == root
-            || given.iter().any(|mount| mount.path == path)
-            || security_context.kernel_mounts.keys().any(|kernels| path.starts_with(kernels))
-    };
-    let unknown = mounted.keys().find(|point| !is_known(point));
+    for point in mounted.keys() {
+        let is_known = point == root
+            || given.iter().any(|mount| mount.path == *point)
+            || security_context.kernel_mounts.keys().any(|kernels| point.starts_with(kernels));
+        if !is_known {
+            return Some(format!("the container has an unexpected mount at {point:?}"));
+        }
+    }
 
-    let mut read_only = security_context
-        .read_only_paths
-        .iter()
-        .map(Path::new)
-        .chain(security_context.read_only_root.then_some(root));
-    let writable =
-        read_only.find(|path| !options(path).is_some_and(|options| options.starts_with("ro")));
+    let mut read_only: Vec<&Path> =
+        security_context.read_only_paths.iter().map(Path::new).collect();
+    if security_context.read_only_root {
+        read_only.push(root);
+    }
+    for path in read_only {
+        if !mounted.get(path).is_some_and(|options| options.starts_with("ro")) {
+            return Some(format!("read-only path {} is writable", path.display()));
+        }
+    }
 
-    let visible = security_context.masked_paths.iter().find(|path| options(path).is_none());
-    (unknown.map(|point| format!("the container has an unexpected mount at {point:?}")))
-        .or_else(|| writable.map(|path| format!("read-only path {} is writable", path.display())))
-        .or_else(|| visible.map(|path| format!("masked path {} is visible", path.display())))
+    let visible = security_context.masked_paths.iter().find(|path| !mounted.contains_key(*path))?;
+    Some(format!("masked path {} is visible", visible.display()))
 }
 
 #[cfg(test)]

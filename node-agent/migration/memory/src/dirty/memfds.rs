@@ -74,13 +74,20 @@ impl Memfds {
         }
 
         self.all.retain(|_, memfd| {
-            large.remove(&memfd.origin.id()).map(|(_, path)| memfd.path = path).is_some()
+            let Some((_, path)) = large.remove(&memfd.origin.id()) else { return false };
+            memfd.path = path;
+            true
         });
 
-        let mut new: Vec<_> = large.into_values().collect();
-        new.sort_unstable_by(|one, other| other.cmp(one));
-        let new = new.into_iter().filter_map(|(_, path)| Memfd::at(path, &self.mounts));
-        for memfd in new.take(MEMFDS_MAX - self.all.len()).collect::<Vec<_>>() {
+        let mut largest_first: Vec<_> = large.into_values().collect();
+        largest_first.sort_unstable_by(|one, other| other.cmp(one));
+        let new: Vec<_> = largest_first
+            .into_iter()
+            .filter_map(|(_, path)| Memfd::at(path, &self.mounts))
+            .take(MEMFDS_MAX - self.all.len())
+            .collect();
+
+        for memfd in new {
             if self.found < FIRST_MEMFD_NUMBER
                 && !self.ids().any(|known| known == memfd.origin.id())
             {

@@ -98,15 +98,18 @@ pub(super) fn descriptors(
         let (Ok(link), Ok(meta)) = (fs::read_link(entry.path()), fs::metadata(entry.path())) else {
             continue;
         };
+
         // The kernel would list every watched descriptor, of which there can be millions.
         let is_epoll = link.as_os_str() == "anon_inode:[eventpoll]";
-        let info = (!is_epoll)
-            .then(|| bounded::read_to_string(base.join("fdinfo").join(entry.file_name())));
-        let info = info.and_then(Result::ok).unwrap_or_default();
+        let info = if is_epoll {
+            String::new()
+        } else {
+            bounded::read_to_string(base.join("fdinfo").join(entry.file_name())).unwrap_or_default()
+        };
         budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
 
         let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
-        let named = is_socket.then(|| named_socket_facts(&entry.path())).flatten();
+        let named = if is_socket { named_socket_facts(&entry.path()) } else { None };
         let needs_options = match access {
             SocketAccess::Duplicate(inodes) => {
                 is_socket && (named.is_none() || inodes.contains(&meta.ino()))
