@@ -196,7 +196,9 @@ fn record_result(
 async fn probes(machine: &Machine, task: &TaskAssignment) -> Result<ContainerProbes> {
     let container = task.template.container();
     let mut image_probe = None;
-    if let Some(image) = task.image.clone().filter(|_| container.healthcheck.is_none()) {
+    if container.healthcheck.is_none()
+        && let Some(image) = task.image.clone()
+    {
         let image =
             machine.blocking(move |machine| Ok(machine.images.image(&image.digest.parse()?)?));
         image_probe = image.await?.config.healthcheck.map(from_healthcheck);
@@ -250,7 +252,9 @@ async fn probe_container(
         prober.node.send_event(&id.instance, InstanceEvent::HealthChanged(status)).await;
     };
 
-    if let Some(hook) = probes.post_start.as_ref().filter(|_| results.post_start.is_none()) {
+    if results.post_start.is_none()
+        && let Some(hook) = &probes.post_start
+    {
         results.post_start =
             Some(hooks::run_post_start(&prober.machine, &prober.locks, (id, &task), hook).await);
         if id.finished(&prober.machine).is_some() {

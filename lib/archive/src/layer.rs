@@ -60,7 +60,7 @@ impl WritableLayer {
         let mut changes = BTreeMap::new();
         self.visit(|Difference { path, entry, image, replaces }| {
             let path = Path::new("/").join(path);
-            if let Some(image) = image.filter(|_| replaces) {
+            if replaces && let Some(image) = image {
                 // Entries that are still visible in the container are visited next, which
                 // overwrites this status.
                 changes.extend(

@@ -129,7 +129,7 @@ impl<'a> Unpacker<'a> {
     fn destination_path(&self, named: &Path) -> io::Result<PathBuf> {
         let plain: PathBuf = named.components().filter(|part| *part != Component::CurDir).collect();
         let is_plain = plain.components().all(|part| matches!(part, Component::Normal(_)));
-        let rest = plain.strip_prefix(self.to.name).ok().filter(|_| is_plain);
+        let rest = if is_plain { plain.strip_prefix(self.to.name).ok() } else { None };
         let rest =
             rest.ok_or_else(|| io::Error::other("archive entry is outside the path being copied"))?;
         Ok(self.top.iter().chain(rest).collect())
@@ -228,7 +228,10 @@ impl<'a> Unpacker<'a> {
         let allowed = if self.to.set_id { 0o7777 } else { 0o1777 };
         file.set_permissions(Permissions::from_mode(header.mode()? & allowed))?;
         let modified = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(header.mtime()?));
-        modified.map_or(Ok(()), |modified| file.set_modified(modified))
+        if let Some(modified) = modified {
+            file.set_modified(modified)?;
+        }
+        Ok(())
     }
 
     fn finish(self) -> io::Result<Vec<PathBuf>> {

@@ -106,7 +106,9 @@ fn children(dir: &OwnedFd) -> io::Result<Vec<CString>> {
             let entry = entry?;
             let is_child = entry.file_type() == FileType::Directory
                 && ![c".", c".."].contains(&entry.file_name());
-            found.extend(is_child.then(|| entry.file_name().to_owned()));
+            if is_child {
+                found.push(entry.file_name().to_owned());
+            }
         }
     }
 

@@ -347,18 +347,28 @@ impl AddressPair {
         let mut transport = None;
         for tuple in tuples {
             match tuple {
-                Tuple::Ip(found) => found.iter().for_each(|found| match found {
-                    IPTuple::SourceAddress(IpAddr::V4(address)) => addresses[0] = *address,
-                    IPTuple::DestinationAddress(IpAddr::V4(address)) => addresses[1] = *address,
-                    _ => {}
-                }),
-                Tuple::Proto(found) => found.iter().for_each(|found| match found {
-                    ProtoTuple::SourcePort(port) => ports[0] = *port,
-                    ProtoTuple::DestinationPort(port) => ports[1] = *port,
-                    ProtoTuple::Protocol(Protocol::Tcp) => transport = Some(Transport::Tcp),
-                    ProtoTuple::Protocol(Protocol::Udp) => transport = Some(Transport::Udp),
-                    _ => {}
-                }),
+                Tuple::Ip(fields) => {
+                    for field in fields {
+                        match field {
+                            IPTuple::SourceAddress(IpAddr::V4(address)) => addresses[0] = *address,
+                            IPTuple::DestinationAddress(IpAddr::V4(address)) => {
+                                addresses[1] = *address
+                            }
+                            _ => {}
+                        }
+                    }
+                }
+                Tuple::Proto(fields) => {
+                    for field in fields {
+                        match field {
+                            ProtoTuple::SourcePort(port) => ports[0] = *port,
+                            ProtoTuple::DestinationPort(port) => ports[1] = *port,
+                            ProtoTuple::Protocol(Protocol::Tcp) => transport = Some(Transport::Tcp),
+                            ProtoTuple::Protocol(Protocol::Udp) => transport = Some(Transport::Udp),
+                            _ => {}
+                        }
+                    }
+                }
                 _ => {}
             }
         }

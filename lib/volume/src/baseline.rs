@@ -78,7 +78,10 @@ pub(crate) fn write_checksums(
 }
 
 fn write_words(out: &mut impl Write, words: impl IntoIterator<Item = u64>) -> io::Result<()> {
-    words.into_iter().try_for_each(|word| out.write_all(&word.to_le_bytes()))
+    for word in words {
+        out.write_all(&word.to_le_bytes())?;
+    }
+    Ok(())
 }
 
 impl<'a> BaselineReader<'a> {

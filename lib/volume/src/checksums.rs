@@ -95,7 +95,8 @@ impl SentChecksums {
             let here =
                 data.map(|data| &data[to_usize(at - range.start)..to_usize(end - range.start)]);
             let sum = before.map(|sum| here.map_or(sum, |here| self.key.chain(sum, at, here)));
-            self.sums[to_usize(part)] = sum.filter(|_| end == part_end).unwrap_or(UNKNOWN);
+            self.sums[to_usize(part)] =
+                if end == part_end { sum.unwrap_or(UNKNOWN) } else { UNKNOWN };
             self.partial = sum.map(|sum| (end, sum));
 
             at = end;

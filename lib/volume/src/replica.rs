@@ -270,7 +270,9 @@ impl LocalReplica {
             replica.files.prepare(holes, &record)?;
         }
         write_commit_record(&record)?;
-        group.iter_mut().try_for_each(Self::finish_commit)?;
+        for replica in group {
+            replica.finish_commit()?;
+        }
         Ok(remove(&record)?)
     }
 

@@ -53,8 +53,8 @@ impl<'a> ImageFiles<'a> {
                 _ => reached.push(name),
             }
 
-            let file =
-                self.find(&reached).filter(|_| !covered.iter().any(|dir| reached.starts_with(dir)));
+            let is_covered = covered.iter().any(|dir| reached.starts_with(dir));
+            let file = if is_covered { None } else { self.find(&reached) };
             let Some(target) = file.and_then(|file| file.read_link().ok()) else { continue };
 
             links += 1;

@@ -201,9 +201,10 @@ impl RegistryClient {
         let needs_auth = response.status() == StatusCode::UNAUTHORIZED
             && self.is_registry_origin(response.url());
 
-        let Some(challenge) =
-            AuthChallenge::from_response(&response, &self.scope).filter(|_| needs_auth)
-        else {
+        if !needs_auth {
+            return check_status(response).await;
+        }
+        let Some(challenge) = AuthChallenge::from_response(&response, &self.scope) else {
             return check_status(response).await;
         };
         let auth = challenge.authenticate(&self.http, self.settings.login.as_ref()).await?;

@@ -23,8 +23,8 @@ impl RedirectingClient {
             let again = request.try_clone();
             let response = self.execute(request).await?;
 
-            let location =
-                response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+            let is_redirect = response.status().is_redirection();
+            let location = if is_redirect { response.headers().get(LOCATION) } else { None };
             let next =
                 location.and_then(|location| response.url().join(location.to_str().ok()?).ok());
             let Some((again, next)) = again.zip(next) else { return Ok(response) };

@@ -90,7 +90,7 @@ impl Runtime {
     /// # Errors
     /// Fails if a path is not valid UTF-8, or an exited container's root can't be mounted.
     pub fn copy_command(&self, state: &ShimState, request: CopyRequest) -> io::Result<Command> {
-        let init = state.init.filter(|_| state.exit.is_none());
+        let init = if state.exit.is_none() { state.init } else { None };
         if init.is_none() {
             self.ensure_root(&self.bundle(&state.instance).ok_or(io::ErrorKind::NotFound)?)?;
         }

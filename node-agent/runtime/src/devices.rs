@@ -73,7 +73,10 @@ pub(crate) fn populate_dev(
         symlinkat(target, dev, name).path_context("create", name)?;
     }
 
-    extra.iter().try_for_each(|device| create_spec_device(dev, device, owner))
+    for device in extra {
+        create_spec_device(dev, device, owner)?;
+    }
+    Ok(())
 }
 
 struct DeviceNode {

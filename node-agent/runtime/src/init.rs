@@ -136,7 +136,7 @@ impl Init<'_> {
         let master = master.transpose().context("allocate a terminal")?;
         let resolves_now =
             self.program == InitProgram::Command && self.bundle.role != ContainerRole::Main;
-        let program = resolves_now.then(|| self.resolve_program()).transpose()?;
+        let program = if resolves_now { Some(self.resolve_program()?) } else { None };
         self.channel
             .send_with(&InitReport::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
             .context("report to the container's shim")?;

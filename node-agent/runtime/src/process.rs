@@ -92,9 +92,8 @@ impl ResolvedCommand {
         };
         let mut env = process.env().clone().unwrap_or_default();
 
-        if let Some(home) =
-            identity.home.as_ref().filter(|_| !env.iter().any(|var| var.starts_with("HOME=")))
-        {
+        let has_home = env.iter().any(|var| var.starts_with("HOME="));
+        if !has_home && let Some(home) = &identity.home {
             env.push(format!("HOME={home}"));
         }
 
@@ -130,7 +129,10 @@ impl ResolvedCommand {
     /// Without no-new-privileges, installing seccomp requires `CAP_SYS_ADMIN`, so it happens before
     /// capabilities are dropped.
     fn drop_privileges(&self) -> Result<(), LaunchError> {
-        self.rlimits.iter().try_for_each(privileges::apply_rlimit).map_err(LaunchError::Setting)?;
+        for rlimit in &self.rlimits {
+            privileges::apply_rlimit(rlimit).map_err(LaunchError::Setting)?;
+        }
+
         if !self.no_new_privileges {
             self.seccomp.install()?;
         }

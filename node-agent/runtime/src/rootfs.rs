@@ -191,7 +191,8 @@ fn prepare_mount(
         }
         MountKind::Devices => devices(bundle, &plan)?,
         MountKind::Bind { source, options } => {
-            bind(source, *options, idmapped(plan.attributes, userns.filter(|_| options.idmapped)))?
+            let userns = if options.idmapped { userns } else { None };
+            bind(source, *options, idmapped(plan.attributes, userns))?
         }
     };
 

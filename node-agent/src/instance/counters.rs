@@ -80,8 +80,8 @@ fn read_own(
 
     // A task's containers share one link, which counts for the main one. Its host end receives what
     // the task sends.
-    if let Some(link) =
-        links.0.get(&host_end_name(&member.instance.to_string())).filter(|_| member.is_main())
+    if member.is_main()
+        && let Some(link) = links.0.get(&host_end_name(&member.instance.to_string()))
     {
         counters.extend([
             (Counter::ReceivedBytes, link.sent_bytes),

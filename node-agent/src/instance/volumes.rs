@@ -482,11 +482,12 @@ pub(crate) fn close_volumes_except(
     existing: &BTreeSet<InstanceId>,
     kept: &BTreeSet<VolumeDir>,
 ) -> Result<()> {
-    let linked = linked_instances(machine)?;
-    linked
-        .iter()
-        .filter(|id| !existing.contains(id))
-        .try_for_each(|id| close_volumes(machine, id, |dir| kept.contains(dir)))
+    for id in &linked_instances(machine)? {
+        if !existing.contains(id) {
+            close_volumes(machine, id, |dir| kept.contains(dir))?;
+        }
+    }
+    Ok(())
 }
 
 /// Thaws any volume filesystems that a previous agent process left frozen.

@@ -65,11 +65,10 @@ pub(crate) async fn take_over(machine: &Machine, migration: &MigrationAssignment
 /// Fails if another machine answers for the floating IP of a task that is about to start.
 pub(crate) async fn check_unused(machine: &Machine, task: &TaskAssignment) -> Result<()> {
     // Where a hook is needed, the network's router usually answers for every address.
-    let Some(FloatingIp { address, network }) =
-        task.floating_ip.filter(|_| machine.config.floating_ip_hook.is_none())
-    else {
+    if machine.config.floating_ip_hook.is_some() {
         return Ok(());
-    };
+    }
+    let Some(FloatingIp { address, network }) = task.floating_ip else { return Ok(()) };
 
     match machine.network()?.arp_responder(address, network).await?.probe().await? {
         Some(mac) => bail!(

@@ -28,8 +28,12 @@ pub(crate) async fn inspect_ingress(
         .await
     };
     let mut found = InspectIngressResponse { loaded: status.await.is_ok(), ..Default::default() };
-    for host in hosts.into_iter().filter(|_| found.loaded) {
-        found.certificates.extend(certificate(ip, &host).await.map(|der| (host, der.into())));
+    if found.loaded {
+        for host in hosts {
+            if let Some(der) = certificate(ip, &host).await {
+                found.certificates.insert(host, der.into());
+            }
+        }
     }
 
     found

@@ -114,7 +114,10 @@ pub(super) fn with_permits(permits: &[PathBuf], work: impl FnOnce() -> Result<()
     work()?;
 
     // Closing isn't enough while a child process, between fork and exec, has the descriptors too.
-    Ok(locks.iter().try_for_each(File::unlock)?)
+    for lock in &locks {
+        lock.unlock()?;
+    }
+    Ok(())
 }
 
 impl IncomingFilesystems {

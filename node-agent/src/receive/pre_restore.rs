@@ -294,11 +294,15 @@ impl Builder {
                     copy.apply(&update)?;
                 }
                 Command::Barrier(done) => {
-                    pinned.values().try_for_each(PinnedPaths::ensure_unchanged)?;
+                    for paths in pinned.values() {
+                        paths.ensure_unchanged()?;
+                    }
                     let _canceled = done.send(());
                 }
                 Command::Complete(state) => {
-                    pinned.values().try_for_each(PinnedPaths::ensure_unchanged)?;
+                    for paths in pinned.values() {
+                        paths.ensure_unchanged()?;
+                    }
                     return self.complete(copy, state).map(|()| outgoing);
                 }
             }

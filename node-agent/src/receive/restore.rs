@@ -129,7 +129,9 @@ impl PreparedRestore {
     /// Starts buffering the packets that this node sends to the task, once the migration's source
     /// has frozen it. Starting earlier would hold back packets from the task while it still runs.
     pub(crate) async fn on_source_frozen(&mut self) -> Result<()> {
-        if let Some(incoming) = self.incoming.as_ref().filter(|_| !self.buffering) {
+        if !self.buffering
+            && let Some(incoming) = &self.incoming
+        {
             // Set the flag first: if the migration is canceled during the kernel call, the packets
             // must still be released.
             self.buffering = true;
@@ -355,7 +357,11 @@ impl PreparedRestore {
 
     /// Abandons the restore and forwards the buffered packets to the node that still runs the task.
     pub(crate) async fn abort(mut self) {
-        let Some(incoming) = self.incoming.take().filter(|_| self.buffering) else { return };
+        let Some(incoming) = self.incoming.take() else { return };
+        if !self.buffering {
+            return;
+        }
+
         if let Err(error) = return_packets(&self.target.machine, incoming).await {
             tracing::warn!("failed to forward buffered packets: {error:#}");
         }

@@ -91,7 +91,9 @@ impl MemorySender {
                     written,
                     carried: &no_mappings,
                 });
-                new_memfds.extend(fresh.then(|| announce_memfd(process, origin)));
+                if *fresh {
+                    new_memfds.push(announce_memfd(process, origin));
+                }
             }
         }
 
@@ -269,9 +271,10 @@ impl MemorySender {
                 self.send_control(Message::Forget(MigrateForget { process }))
             }
             Invalidation::Drop(process, ranges) => {
-                split_by_runs(&ranges, RUNS_MAX).iter().try_for_each(|part| {
-                    self.send_control(Message::Drop(MigrateDrop { process, runs: runs(part) }))
-                })
+                for part in &split_by_runs(&ranges, RUNS_MAX) {
+                    self.send_control(Message::Drop(MigrateDrop { process, runs: runs(part) }))?;
+                }
+                Ok(())
             }
         }
     }

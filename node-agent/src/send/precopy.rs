@@ -307,7 +307,7 @@ impl Precopy {
 
         // Wait until the target has stored the pages that were sent on the parallel streams.
         self.stream.outbox.block_on(self.stream.flush(number))??;
-        let late_at = Some(until).filter(|_| self.converge.cancels_on_timeout());
+        let late_at = self.converge.cancels_on_timeout().then_some(until);
         if late_at.is_some_and(|late_at| Instant::now() >= late_at) {
             return self.on_timeout(state);
         }

@@ -211,7 +211,10 @@ impl DumpCandidate {
 
     /// Creates an empty directory for each container's CRIU images.
     pub(super) fn clear_dumps(&self) -> Result<()> {
-        self.all().try_for_each(|one| recreate_dir(&one.spec.images))
+        for one in self.all() {
+            recreate_dir(&one.spec.images)?;
+        }
+        Ok(())
     }
 
     fn pid_namespace(&self) -> Result<u64> {
@@ -339,9 +342,10 @@ impl DumpCandidate {
 
     /// Fails if the frozen containers hold a lock that other nodes can see.
     pub(super) fn check_shared_locks(&self) -> Result<()> {
-        self.all().try_for_each(|one| {
-            ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?)
-        })
+        for one in self.all() {
+            ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?)?;
+        }
+        Ok(())
     }
 
     /// Fails if the task has overwritten a mapped file since its inspection.
@@ -369,11 +373,12 @@ impl DumpCandidate {
     }
 
     fn check_each(&self, find_blockers: impl Fn(&DumpSpec) -> Result<Vec<Blocker>>) -> Result<()> {
-        self.all().try_for_each(|one| {
+        for one in self.all() {
             find_blockers(&one.spec)
                 .and_then(|blockers| ensure_no_blockers(&blockers))
-                .map_err(|error| one.member.error_context(error))
-        })
+                .map_err(|error| one.member.error_context(error))?;
+        }
+        Ok(())
     }
 
     /// Returns all source-side blockers that prevent migrating the task.

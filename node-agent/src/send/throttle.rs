@@ -36,12 +36,18 @@ impl Throttle {
 
     /// Limits each container to `permille` thousandths of its unthrottled CPU usage.
     pub(super) fn apply(&mut self, permille: u32) -> Result<()> {
-        self.0.iter_mut().try_for_each(|quota| quota.apply(permille))
+        for quota in &mut self.0 {
+            quota.apply(permille)?;
+        }
+        Ok(())
     }
 
     /// Restores the original CPU quotas, if they were lowered.
     pub(super) fn lift(&self) -> Result<()> {
-        self.0.iter().rev().try_for_each(|quota| lift(&quota.file, &quota.cgroup))
+        for quota in self.0.iter().rev() {
+            lift(&quota.file, &quota.cgroup)?;
+        }
+        Ok(())
     }
 }
 
@@ -92,7 +98,10 @@ pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
     restore_io_limits(machine, id);
     restore_limits(machine, id);
     let members = active_containers(machine, id)?;
-    members.iter().rev().try_for_each(|id| lift(&file(machine, id), &machine.cgroup(id)))
+    for member in members.iter().rev() {
+        lift(&file(machine, member), &machine.cgroup(member))?;
+    }
+    Ok(())
 }
 
 /// Returns whether a migration has throttled a task's CPU, in which case its saved CPU quota will

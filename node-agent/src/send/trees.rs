@@ -183,12 +183,14 @@ impl FileSender {
         // CRIU can't read an inotify watch while its filesystem is being frozen, so watched volumes
         // are frozen after the dump.
         let is_watched = self.volumes.are_watched_by(&self.pids()?);
-        let volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
+        let mut volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
         let took = started.elapsed();
         // A slow dump may mean that CRIU is blocked on a frozen volume, where it creates links to
         // deleted files.
-        let waits = dumped.recv_timeout(DUMP_WAIT_TIMEOUT) == Err(RecvTimeoutError::Timeout);
-        let volumes = volumes.filter(|_| !waits);
+        if dumped.recv_timeout(DUMP_WAIT_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            // Dropping the guards thaws the volumes.
+            volumes = None;
+        }
         Ok(SentFiles { trees: self, volumes, began_us, took })
     }
 
@@ -197,9 +199,11 @@ impl FileSender {
     pub(super) fn send_frozen(&mut self) -> Result<()> {
         let has_writers = self.trees.iter().any(|(archive, _)| !archive.is_log());
         let tasks = if has_writers { distinct_mappers(self.pids()?) } else { Vec::new() };
-        self.trees
-            .iter_mut()
-            .try_for_each(|(archive, tree)| send(&self.outbox, archive, tree, &tasks))
+
+        for (archive, tree) in &mut self.trees {
+            send(&self.outbox, archive, tree, &tasks)?;
+        }
+        Ok(())
     }
 
     /// Freezes the volumes and sends their remaining blocks. They stay frozen until the returned

@@ -227,7 +227,10 @@ impl VolumeSender {
     /// Fault injection: omits the latest volume writes from the migration. See
     /// [`dray_volume::BlockSender::lose_pending_writes`].
     pub(super) fn lose_pending_writes(&mut self) -> Result<()> {
-        Ok(self.0.iter_mut().try_for_each(|volume| volume.source.lose_pending_writes())?)
+        for volume in &mut self.0 {
+            volume.source.lose_pending_writes()?;
+        }
+        Ok(())
     }
 }
 

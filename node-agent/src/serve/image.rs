@@ -28,7 +28,7 @@ pub(super) async fn import(
         return Err(Status::invalid_argument("the first message must specify the image name"));
     };
 
-    let reference = (!start.name.is_empty()).then(|| parse_reference(&start.name)).transpose()?;
+    let reference = if start.name.is_empty() { None } else { Some(parse_reference(&start.name)?) };
     let chunks = requests.map(|request| match request.map(|request| request.message) {
         Ok(Some(Message::Chunk(bytes))) => Ok(bytes),
         Ok(Some(Message::Start(_)) | None) => {

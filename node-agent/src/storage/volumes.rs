@@ -92,6 +92,6 @@ fn snapshot_input(
 ) -> anyhow::Result<SnapshotInput> {
     let local = local_volume(&volumes.machine, dir);
     local.finish_replication()?;
-    let source = local.is_mounted().then(|| track(&local)).transpose()?;
+    let source = if local.is_mounted() { Some(track(&local)?) } else { None };
     Ok(SnapshotInput { image: local.image(), files: local.mount_point(), source })
 }

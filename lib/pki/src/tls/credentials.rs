@@ -173,7 +173,9 @@ impl Credentials {
     /// Fails if a certificate is malformed, or if the new one isn't for this process's key.
     pub fn renew(&self, renewal: &Renewal) -> Result<(), CredentialsError> {
         let trust = trust(&renewal.roots, renewal.revoked_keys.iter().cloned().collect())?;
-        if let Some(own) = self.own.as_ref().filter(|_| !renewal.certificate.is_empty()) {
+        if let Some(own) = &self.own
+            && !renewal.certificate.is_empty()
+        {
             *own.chain.lock() = certify(&renewal.certificate, &own.key)?;
         }
         self.verifier.update(trust, renewal.time_ms);

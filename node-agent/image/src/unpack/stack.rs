@@ -85,7 +85,9 @@ pub fn stack_in_directories(
 ) -> Result<Vec<PathBuf>, LayerError> {
     let layers: Vec<PathBuf> =
         (0..=archives.len()).map(|number| dir.join(number.to_string())).collect();
-    layers.iter().try_for_each(std::fs::create_dir).map_err(LayerError::Prepare)?;
+    for layer in &layers {
+        std::fs::create_dir(layer).map_err(LayerError::Prepare)?;
+    }
 
     for (archive, root) in archives.iter().zip(&layers) {
         super::layer::unpack(archive.as_slice(), root, limits)?;

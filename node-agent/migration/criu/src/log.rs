@@ -55,7 +55,10 @@ impl fmt::Display for LogTail {
         let cause = self.lines.iter().find(|line| line.contains("Error (")).or(self.lines.last());
         let Some(cause) = cause else { return f.write_str("CRIU log is empty") };
         write!(f, "{cause}\nlast lines of the CRIU log:")?;
-        self.lines.iter().try_for_each(|line| write!(f, "\n  {line}"))
+        for line in &self.lines {
+            write!(f, "\n  {line}")?;
+        }
+        Ok(())
     }
 }
 

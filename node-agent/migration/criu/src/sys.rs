@@ -84,8 +84,12 @@ impl ChildSetup {
                 MsFlags::MS_REC | MsFlags::MS_SLAVE,
                 None::<&str>,
             )?;
-            self.mounts.iter().try_for_each(ChildMount::perform)?;
-            self.jail.iter().try_for_each(Jail::enter)?;
+            for mount in &self.mounts {
+                mount.perform()?;
+            }
+            if let Some(jail) = &self.jail {
+                jail.enter()?;
+            }
         }
 
         Ok(())

@@ -166,16 +166,15 @@ impl FileDiff<'_> {
             }
         }
 
-        runs.0.iter().try_for_each(|run| match run {
-            (Run::Data, range) => emit(&TreeRecord::Block(Block {
-                offset: range.start,
-                data: &self.buffer[bytes(range)],
-            })),
-            (Run::Hole, range) => emit(&TreeRecord::Hole(Hole {
-                offset: range.start,
-                length: range.end - range.start,
-            })),
-        })
+        for (run, range) in &runs.0 {
+            let offset = range.start;
+            let record = match run {
+                Run::Data => TreeRecord::Block(Block { offset, data: &self.buffer[bytes(range)] }),
+                Run::Hole => TreeRecord::Hole(Hole { offset, length: range.end - range.start }),
+            };
+            emit(&record)?;
+        }
+        Ok(())
     }
 }
 

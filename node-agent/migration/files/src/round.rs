@@ -335,7 +335,11 @@ impl<W: Write> RoundSender<'_, W> {
 
     /// If the container is frozen, fails if the file changed while it was being sent.
     fn check_unchanged(&self, found: &SourceEntry<'_>) -> Result<(), TreeSendError> {
-        let Some(file) = found.file.as_ref().filter(|_| !self.live) else { return Ok(()) };
+        if self.live {
+            return Ok(());
+        }
+
+        let Some(file) = &found.file else { return Ok(()) };
         let mut stat = fstat(file).map_err(|cause| read_error("stat", found.path, cause))?;
         // CRIU may have added a link, which the next round sends.
         if ctime_of(&stat) != ctime_of(&found.stat) && has_new_link(file, &found.stat) {

@@ -122,9 +122,10 @@ impl TreeScan<'_> {
         let failed = |cause| read_error("open directory", path, cause);
         let directory = self.root.directory(Path::new(OsStr::from_bytes(path))).map_err(failed)?;
         if let Some(suspects) = suspects {
-            return suspects
-                .into_iter()
-                .try_for_each(|child| self.child(&directory, child, pending));
+            for child in suspects {
+                self.child(&directory, child, pending)?;
+            }
+            return Ok(());
         }
 
         for name in names(&directory).map_err(failed)? {

@@ -200,10 +200,9 @@ impl CgroupTree {
             fs::write(freezer.dir().join(&one.path).join(name), value)
                 .context(format_args!("restore {name} of the cgroup /{}", one.path.display()))
         };
-        restored
-            .values()
-            .try_for_each(|pid| arm_pressure_files(*pid))
-            .context("arm a pressure file")?;
+        for pid in restored.values() {
+            arm_pressure_files(*pid).context("arm a pressure file")?;
+        }
 
         let init = self.of_init();
         for one in self.0.iter().filter(|one| one.path != init) {
@@ -272,9 +271,10 @@ impl Subgroup {
                 .map_err(lacking)?;
         }
 
-        let mut attributes = self.attributes.iter();
-        Ok(attributes
-            .try_for_each(|(name, value)| setxattr(&dir, name, value, XattrFlags::empty()))?)
+        for (name, value) in &self.attributes {
+            setxattr(&dir, name, value, XattrFlags::empty())?;
+        }
+        Ok(())
     }
 }
 

@@ -142,7 +142,10 @@ fn create_stub(root: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
     }
 
     remove_links_except(&threads, tids)?;
-    tids.iter().try_for_each(|tid| ensure_link(&threads, tid, ".."))
+    for tid in tids {
+        ensure_link(&threads, tid, "..")?;
+    }
+    Ok(())
 }
 
 fn remove_links_except(threads: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {

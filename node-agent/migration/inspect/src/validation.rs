@@ -103,14 +103,17 @@ pub fn validate_images(
     let mount_namespace =
         namespaces::validate(&mut images, spec.shares, &security.ids, &processes)?;
     seccomp::ensure_filters(&mut images, &security.filters, &processes)?;
-    processes
-        .iter()
-        .filter(|process| !process.threads.is_empty())
-        .try_for_each(|process| vdso::check(&images, process, &manifest.handler_returns))?;
+    for process in &processes {
+        if !process.threads.is_empty() {
+            vdso::check(&images, process, &manifest.handler_returns)?;
+        }
+    }
 
     let tree = mounts::validate(&mut images, spec, security, mount_namespace)?;
     files::check(&images, security, &tree)?;
-    manifest.locks.iter().try_for_each(check_lock)?;
+    for lock in &manifest.locks {
+        check_lock(lock)?;
+    }
     images.check_fields()?;
 
     images.finish()

@@ -87,6 +87,9 @@ fn host_id(ranges: &[[u32; 3]], id: u32) -> io::Result<u32> {
 
 impl PendingSeals {
     pub(super) fn add(self) -> io::Result<()> {
-        Ok(self.0.into_iter().try_for_each(|(file, seals)| fcntl_add_seals(file, seals))?)
+        for (file, seals) in self.0 {
+            fcntl_add_seals(file, seals)?;
+        }
+        Ok(())
     }
 }

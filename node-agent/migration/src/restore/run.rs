@@ -221,9 +221,12 @@ impl<'a> RestoreRun<'a> {
         if *event == CriuEvent::PreRestore {
             self.joiner = Some(NamespaceJoiner::start(self.criu, main, shares)?);
         }
-        self.joiner
-            .take_if(|_| *event == CriuEvent::SetupNamespaces)
-            .map_or(Ok(()), NamespaceJoiner::finish)
+        if *event == CriuEvent::SetupNamespaces
+            && let Some(joiner) = self.joiner.take()
+        {
+            joiner.finish()?;
+        }
+        Ok(())
     }
 
     /// Corrects the terminals and zombies while CRIU creates the processes.

@@ -52,9 +52,10 @@ impl Cgroup {
     /// # Errors
     /// Fails at the first directory that can't be created. Those of earlier hierarchies remain.
     pub fn ensure(&self) -> Result<(), CgroupError> {
-        Ok(self
-            .dirs()
-            .try_for_each(|dir| fs::create_dir_all(dir).path_context("create cgroup", dir))?)
+        for dir in self.dirs() {
+            fs::create_dir_all(dir).path_context("create cgroup", dir)?;
+        }
+        Ok(())
     }
 
     /// Opens the descriptors that a new process needs to join the cgroup, since that process may
@@ -208,7 +209,10 @@ impl CgroupJoiner {
         let join = |tasks: &TasksFile| {
             rustix::io::write(&tasks.file, b"0").path_context("write", &tasks.path)
         };
-        self.v1_tasks_files.iter().try_for_each(|tasks| join(tasks).map(drop))
+        for tasks in &self.v1_tasks_files {
+            join(tasks)?;
+        }
+        Ok(())
     }
 }
 

@@ -48,7 +48,10 @@ fn write_rules(dir: &Path) -> io::Result<()> {
     let rules = allowed().map(|(major, minor)| {
         format!("c {major}:{} rw", minor.map_or("*".into(), |minor| minor.to_string()))
     });
-    rules.chain(["c *:* m".into()]).try_for_each(|rule| fs::write(dir.join("devices.allow"), rule))
+    for rule in rules.chain(["c *:* m".into()]) {
+        fs::write(dir.join("devices.allow"), rule)?;
+    }
+    Ok(())
 }
 
 fn attach_program(dir: &Path) -> io::Result<()> {

@@ -154,7 +154,9 @@ impl Cgroup {
     /// Fails if a control file cannot be written, or if current memory usage exceeds the new limit.
     pub fn replace_limits(&self, limits: &CgroupLimits) -> Result<(), CgroupError> {
         let memory = self.require_hierarchy(Controller::Memory)?;
-        limits.memory_bytes.map_or(Ok(()), |limit| self.check_uses_at_most(limit))?;
+        if let Some(limit) = limits.memory_bytes {
+            self.check_uses_at_most(limit)?;
+        }
         self.set_cpu_shares(limits.cpu_shares.unwrap_or(DEFAULT_SHARES))?;
 
         let period_us = limits.cpu_period_us.unwrap_or(DEFAULT_PERIOD_US);

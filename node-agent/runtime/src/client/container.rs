@@ -260,7 +260,7 @@ impl Container {
     /// Fails if the container is not running or the command cannot be executed.
     pub fn exec(&self, runtime: &super::Runtime, request: &ExecRequest) -> Result<Exec, ExecError> {
         let state = self.status()?;
-        let Some(init) = state.init.filter(|_| state.phase == ContainerPhase::Running) else {
+        let (ContainerPhase::Running, Some(init)) = (state.phase, state.init) else {
             return Err(Refusal::phase("exec", "the container is not running").into());
         };
         let job = ExecJob { instance_dir: self.dir.clone(), init, request: request.clone() };

@@ -49,7 +49,8 @@ pub(super) fn prepare_cgroup(bundle: &Bundle) -> Result<(), CgroupError> {
         bundle.cgroup.delegate(bundle.root_id())?;
     }
     let resources = bundle.spec.linux().as_ref().and_then(|linux| linux.resources().as_ref());
-    resources.map_or(Ok(()), |resources| bundle.cgroup.apply_limits(&CgroupLimits::from(resources)))
+    let Some(resources) = resources else { return Ok(()) };
+    bundle.cgroup.apply_limits(&CgroupLimits::from(resources))
 }
 
 /// Sets up the container up to, but not including, the exec. On error no container process is left

@@ -155,7 +155,9 @@ impl LogWriter {
 
     /// Writes the buffered records to the current log file.
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        self.journal.iter_mut().for_each(Journal::end_batch);
+        if let Some(journal) = &mut self.journal {
+            journal.end_batch();
+        }
         self.write_pending()
     }
 
@@ -180,7 +182,10 @@ impl LogWriter {
         self.written = 0;
         let files = log_files(&self.dir)?;
         let too_many = files.len().saturating_sub(self.limits.files.max(1) as usize);
-        files.values().take(too_many).try_for_each(fs::remove_file)
+        for file in files.values().take(too_many) {
+            fs::remove_file(file)?;
+        }
+        Ok(())
     }
 }
 

@@ -159,7 +159,8 @@ impl ContainerIo {
             stream.partial.clear();
         }
 
-        self.input.as_mut().map_or(Ok(()), StdinPipe::save_unread)
+        let Some(input) = &mut self.input else { return Ok(()) };
+        input.save_unread()
     }
 
     /// Reopens the log and reloads the incomplete lines and input saved by
@@ -174,7 +175,9 @@ impl ContainerIo {
             }
             fs::remove_file(&path)?;
         }
-        self.input.as_mut().map_or(Ok(()), StdinPipe::restore_unread)
+
+        let Some(input) = &mut self.input else { return Ok(()) };
+        input.restore_unread()
     }
 
     /// Returns the indices of the readable output streams (stdout, stderr), in the order in which

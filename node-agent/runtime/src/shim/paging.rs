@@ -110,7 +110,10 @@ impl Shim {
             self.poll_once().map_err(|error| refusal(&error))?;
         }
 
-        self.paging.take_hook_error().map_or(Ok(()), Err)
+        match self.paging.take_hook_error() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Handles a status report (ready, all pages loaded, or failed) from the pager (userfaultfd

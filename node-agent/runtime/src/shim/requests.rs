@@ -170,12 +170,15 @@ impl Shim {
             let reason = "the container is not paused, so it may still write output";
             return Err(Refusal::phase("flush output", reason));
         }
-        self.output.as_mut().map_or(Ok(()), ContainerIo::save_pending).map_err(refused)
+
+        let Some(output) = &mut self.output else { return Ok(()) };
+        output.save_pending().map_err(refused)
     }
 
     /// Reopens the container's log, to append to whatever files are now in the log directory.
     pub(super) fn resume_output(&mut self) -> io::Result<()> {
-        self.output.as_mut().map_or(Ok(()), ContainerIo::restore_pending)
+        let Some(output) = &mut self.output else { return Ok(()) };
+        output.restore_pending()
     }
 
     fn start(&mut self) -> Result<(), Refusal> {

@@ -312,7 +312,9 @@ impl Shim {
                 RestoreHook::PostRestore
             }
             CriuEvent::OrphanPtsMaster => {
-                if let Some(output) = self.output.as_mut().filter(|_| self.bundle.has_terminal()) {
+                if self.bundle.has_terminal()
+                    && let Some(output) = &mut self.output
+                {
                     output.terminal = output.terminal.take().or(notification.fd);
                 }
                 return Ok(());

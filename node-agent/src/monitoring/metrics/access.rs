@@ -94,8 +94,8 @@ impl Access {
     fn accept(&self, credential: Credential) {
         let mut accepted = self.accepted.lock();
         accepted.insert(credential, Instant::now());
-        if let Some(oldest) =
-            accepted.values().min().copied().filter(|_| accepted.len() > ACCEPTED_MAX)
+        if accepted.len() > ACCEPTED_MAX
+            && let Some(oldest) = accepted.values().min().copied()
         {
             accepted.retain(|_, at| *at > oldest);
         }

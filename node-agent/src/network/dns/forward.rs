@@ -132,8 +132,10 @@ impl Forwarder {
             Ok(found) => {
                 let mut records = found.answers().to_vec();
                 // A record that was found through a search domain gets the queried name back.
-                for record in records.iter_mut().filter(|_| is_bare) {
-                    record.name = name.clone();
+                if is_bare {
+                    for record in &mut records {
+                        record.name = name.clone();
+                    }
                 }
                 (ResponseCode::NoError, records)
             }

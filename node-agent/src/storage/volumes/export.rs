@@ -120,7 +120,9 @@ fn store(
 
     let sizes = unpack(machine, &locals, start.max_bytes, stream);
     if sizes.is_err() {
-        locals.iter().try_for_each(LocalVolume::remove)?;
+        for local in &locals {
+            local.remove()?;
+        }
     }
 
     let stored = |(id, size_bytes): (_, u64)| StoredVolume {

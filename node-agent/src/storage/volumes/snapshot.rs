@@ -130,7 +130,9 @@ impl Snapshotter {
         out: &mut impl Write,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<()> {
-        self.members.iter().try_for_each(Member::check_untouched)?;
+        for member in &self.members {
+            member.check_untouched()?;
+        }
         for (index, member) in (0_u32..).zip(&self.members) {
             if let Member::AtRest { image, .. } = member {
                 out.write_all(&index.to_le_bytes())?;
@@ -141,7 +143,9 @@ impl Snapshotter {
         self.precopy(out, is_wanted)?;
         ensure!(is_wanted(), "snapshot canceled");
         let (mut rest, at_ms) = self.spool_rest()?;
-        self.members.iter().try_for_each(Member::check_untouched)?;
+        for member in &self.members {
+            member.check_untouched()?;
+        }
         rest.rewind()?;
         io::copy(&mut rest, out)?;
         out.write_all(&END_MARKER.to_le_bytes())?;

@@ -114,7 +114,8 @@ pub(super) fn corrections(
 
 fn terminal(number: u32, processes: &[ProcessTerminals]) -> Terminal {
     let size = descriptors(processes)
-        .find_map(|(_, open)| open.size.filter(|_| open.number == Some(number)));
+        .filter(|(_, open)| open.number == Some(number))
+        .find_map(|(_, open)| open.size);
     let session = session(number, processes);
     let opener = opener(number, processes).map(|process| process.name.pid);
 

@@ -123,10 +123,10 @@ impl TerminalSetup {
 
     fn assign_terminal(&mut self, leader: i32, call: &SyscallEntry) -> Result<(), TerminalError> {
         let slave = self.leaders.remove(&leader).and_then(|number| self.slaves.get(&number));
-        slave.map_or(Ok(()), |slave| {
-            call.inject_before(|session| {
-                syscalls::inject_ioctl(session, slave, TerminalIoctl::SetControlling)
-            })
+        let Some(slave) = slave else { return Ok(()) };
+
+        call.inject_before(|session| {
+            syscalls::inject_ioctl(session, slave, TerminalIoctl::SetControlling)
         })
     }
 

@@ -93,8 +93,10 @@ impl TargetRequirements {
             }
         }
 
-        if let Some(process) = self.bits32.clone().filter(|_| !offer.bits32) {
-            blockers.push(Blocker::Bits32 { process });
+        if !offer.bits32
+            && let Some(process) = &self.bits32
+        {
+            blockers.push(Blocker::Bits32 { process: process.clone() });
         }
 
         blockers

@@ -165,7 +165,8 @@ fn number(little_endian: &[u8]) -> usize {
 }
 
 fn only<T>(mut all: impl Iterator<Item = T>) -> Option<T> {
-    all.next().filter(|_| all.next().is_none())
+    let first = all.next()?;
+    if all.next().is_none() { Some(first) } else { None }
 }
 
 #[cfg(test)]

@@ -187,7 +187,7 @@ impl ChecksumPass<'_> {
         let found = fs::metadata(path)?;
         let is_wanted = found.is_file() && found.nlink() == 0;
         let is_new = is_wanted && self.seen.insert([found.dev(), found.ino(), offset, bytes]);
-        is_new.then(|| File::open(path)).transpose()
+        if is_new { File::open(path).map(Some) } else { Ok(None) }
     }
 }
 

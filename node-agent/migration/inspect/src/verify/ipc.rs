@@ -50,5 +50,8 @@ pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
 /// namespace, as `fact` (a property recorded before the dump) says. Ignores unrelated facts.
 pub(super) fn reapply(fact: &Fact<'_>) -> io::Result<()> {
     let mark = SEGMENT_FLAGS.iter().find(|mark| mark.1 == fact.property);
-    mark.map_or(Ok(()), |mark| control_segment(fact.numbers::<_, 1>()?[0], mark.2))
+    let Some(&(_, _, command)) = mark else { return Ok(()) };
+
+    let [segment] = fact.numbers::<_, 1>()?;
+    control_segment(segment, command)
 }

@@ -71,7 +71,7 @@ impl MmapLog {
             }
         }
 
-        (online_cpus().ok()? == self.cpus).then_some(())
+        if online_cpus().ok()? == self.cpus { Some(()) } else { None }
     }
 }
 

@@ -129,10 +129,10 @@ impl RestoredProcess {
         store: &UnsealedStore,
     ) -> Result<(), AttachError> {
         let memory = open_memory(self.pid).map_err(self.step("open the memory"))?;
-        attached
-            .eager
-            .iter()
-            .try_for_each(|span| self.overwrite(&memory, span, &stored.pages, store))
+        for span in attached.eager.iter() {
+            self.overwrite(&memory, span, &stored.pages, store)?;
+        }
+        Ok(())
     }
 
     /// Registers the mappings that have pages in the page store with the userfaultfd. Returns the

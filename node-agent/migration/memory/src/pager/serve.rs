@@ -284,8 +284,8 @@ impl<'a> FaultServer<'a> {
             client.cursor = 0;
         }
 
-        while let Some(next) =
-            client.space.next(client.cursor, CHUNK_BYTES).filter(|_| !client.gone)
+        while !client.gone
+            && let Some(next) = client.space.next(client.cursor, CHUNK_BYTES)
         {
             if let Some(part) = self.fetcher.present(next).first() {
                 return Some(*part);

@@ -70,9 +70,10 @@ impl RawSocket {
 }
 
 pub(super) fn require_unset(of: &KernelStruct, members: &[&'static str]) -> Result<()> {
-    members
-        .iter()
-        .try_for_each(|member| require(!of.is_set(member)?, Unsupported::SocketFeature(member)))
+    for member in members {
+        require(!of.is_set(member)?, Unsupported::SocketFeature(member))?;
+    }
+    Ok(())
 }
 
 /// Returns up to `capacity` queued bytes, which stay queued.

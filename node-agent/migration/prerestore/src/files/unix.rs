@@ -110,9 +110,12 @@ pub(super) fn check_connections(files: &[OpenFile]) -> Result<()> {
         }
     }
 
-    (0..files.len())
-        .filter_map(|id| End::of(id, files))
-        .try_for_each(|end| end.origin(files).map(drop))
+    for id in 0..files.len() {
+        if let Some(end) = End::of(id, files) {
+            end.origin(files)?;
+        }
+    }
+    Ok(())
 }
 
 impl UnixSocket {

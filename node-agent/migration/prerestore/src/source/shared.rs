@@ -148,7 +148,10 @@ impl SharedFiles {
     }
 
     pub(super) fn send_pages(&mut self, sink: &mut dyn Sink) -> Result<()> {
-        self.files.values_mut().try_for_each(|file| file.send_pages(sink))
+        for file in self.files.values_mut() {
+            file.send_pages(sink)?;
+        }
+        Ok(())
     }
 }
 

@@ -343,7 +343,10 @@ impl InjectionSession {
     /// stop as when they were saved.
     fn restore_registers(&self, saved: &SavedThreadState) -> Result<(), InjectError> {
         self.set_registers(&saved.registers)?;
-        saved.rseq_cs.map_or(Ok(()), |(address, pointer)| self.write(address, &pointer))
+        if let Some((address, pointer)) = saved.rseq_cs {
+            self.write(address, &pointer)?;
+        }
+        Ok(())
     }
 
     fn restore_signal_mask(&self, saved: &SavedThreadState) -> Result<(), InjectError> {

@@ -188,7 +188,10 @@ impl fmt::Display for Mapping {
             f.write_str(" ").and(f.write_str(flag))?;
         }
 
-        self.file.iter().try_for_each(|(name, offset)| write!(f, " {name}+{offset:x}"))
+        if let Some((name, offset)) = &self.file {
+            write!(f, " {name}+{offset:x}")?;
+        }
+        Ok(())
     }
 }
 

@@ -27,8 +27,9 @@ pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
     record_mounts(&mountinfo(container.init)?, &mut seen);
     for path in UNTRANSFERRED_DIRS {
         // A container may lack the directory.
-        directory(container.init, path)
-            .map_or(Ok(()), |dir| record_files(path, &dir, &mut seen))?;
+        if let Ok(dir) = directory(container.init, path) {
+            record_files(path, &dir, &mut seen)?;
+        }
     }
 
     ipc::enter(container.init)?;

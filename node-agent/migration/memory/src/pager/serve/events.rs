@@ -69,7 +69,10 @@ impl FaultServer<'_> {
             client.is_cursor_stale |= !self.fetched.is_empty();
         }
 
-        ready.into_iter().try_for_each(|at| self.read(at))
+        for at in ready {
+            self.read(at)?;
+        }
+        Ok(())
     }
 
     /// Reads the userfaultfd events of one address space. If no file descriptor is free for a
@@ -79,7 +82,11 @@ impl FaultServer<'_> {
         let read = self.clients[at].uffd.read();
         self.clients[at].stuck = read.as_ref().is_err_and(lacks_descriptor);
         match read {
-            Ok(messages) => messages.into_iter().for_each(|message| self.handle_event(at, message)),
+            Ok(messages) => {
+                for message in messages {
+                    self.handle_event(at, message);
+                }
+            }
             Err(_) if self.clients[at].stuck => {
                 self.needs_retry = true;
                 self.prune();

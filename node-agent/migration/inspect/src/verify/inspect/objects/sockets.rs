@@ -90,10 +90,8 @@ fn record_unix(
 
     // An accepted connection loses its listener's address, as documented in the compatibility
     // table.
-    if let Some(name) = known
-        .name
-        .as_ref()
-        .filter(|_| getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
+    if let Some(name) = &known.name
+        && (getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
     {
         into.record(Row::Sockets, subject, Property::Address, name.escape_debug());
         socket_files::record(socket.fd, subject, context.container.init, into);
