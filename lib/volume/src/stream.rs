@@ -345,7 +345,10 @@ mod tests {
         #[test]
         fn detects_any_truncation(at: prop::sample::Index) {
             let stream = encode_records(&RECORDS).concat();
-            let truncated = matches!(is_accepted(&stream[..at.index(stream.len())]), Err(StreamError::Truncated { .. }));
+            let truncated = matches!(
+                is_accepted(&stream[..at.index(stream.len())]),
+                Err(StreamError::Truncated { .. })
+            );
             prop_assert!(truncated);
         }
     }

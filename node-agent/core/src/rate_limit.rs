@@ -69,7 +69,8 @@ mod tests {
             let (first, last) = (sent[0].0, sent[sent.len() - 1].0);
             // The last chunk is still in flight at its own timestamp.
             let before_last: u64 = sent[..sent.len() - 1].iter().map(|(_, bytes)| bytes).sum();
-            let allowed = u128::from(rate) * u128::from(last - first + BURST_US) / 1_000_000 + sent.len() as u128 * u128::from(rate / 1_000_000 + 1);
+            let allowed = u128::from(rate) * u128::from(last - first + BURST_US) / 1_000_000
+                + sent.len() as u128 * u128::from(rate / 1_000_000 + 1);
             prop_assert!(u128::from(before_last) <= allowed, "{before_last} > {allowed}");
         }
     }

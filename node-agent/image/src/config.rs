@@ -104,7 +104,8 @@ mod tests {
 
     fn parse(config: &str) -> Result<ImageConfig, ConfigError> {
         let text = format!(
-            r#"{{"architecture":"amd64","os":"linux","rootfs":{{"type":"layers","diff_ids":[]}},"config":{config}}}"#
+            r#"{{"architecture":"amd64","os":"linux","rootfs":{{"type":"layers","diff_ids":[]}},
+                "config":{config}}}"#
         );
         ImageConfig::from_oci(&serde_json::from_str(&text).expect("document"))
     }
@@ -112,7 +113,8 @@ mod tests {
     #[test]
     fn parses_all_fields() {
         let config = parse(
-            r#"{"Entrypoint":["/e"],"Cmd":["a"],"Env":["A=b=c","EMPTY="],"User":"999:999","WorkingDir":"/data",
+            r#"{"Entrypoint":["/e"],"Cmd":["a"],"Env":["A=b=c","EMPTY="],
+                "User":"999:999","WorkingDir":"/data",
                 "StopSignal":"SIGINT","ExposedPorts":{"80":{},"53/udp":{}},"Labels":{"k":"v"}}"#,
         );
 
@@ -147,9 +149,11 @@ mod tests {
     #[test]
     fn tolerates_what_other_engines_accept() {
         let config = parse(
-            r#"{"ExposedPorts":{"33060-33061/tcp":{},"8080,/tcp":{},"0/tcp":{},"70000":{},"80/icmp":{},"$PORT":{}},
+            r#"{"ExposedPorts":{"33060-33061/tcp":{},"8080,/tcp":{},"0/tcp":{},
+                "70000":{},"80/icmp":{},"$PORT":{}},
                 "WorkingDir":"app","Entrypoint":[""]}"#,
-        ).expect("a configuration");
+        )
+        .expect("a configuration");
 
         assert_eq!((config.working_dir.as_str(), config.entrypoint.len()), ("/app", 0));
     }

@@ -100,7 +100,8 @@ mod tests {
             ..plain(&["/bin/sh", "-c", "curl -f x || exit 1"])
         };
 
-        let text = r#"{"Test":["CMD-SHELL","curl -f x || exit 1"],"Interval":5000000000,"StartPeriod":2000000000,
+        let text = r#"{"Test":["CMD-SHELL","curl -f x || exit 1"],"Interval":5000000000,
+            "StartPeriod":2000000000,
             "StartInterval":1,"Timeout":0,"Retries":10}"#;
         assert_eq!(read(text), Some(full));
 

@@ -149,9 +149,10 @@ fn rejects_nested_mount() {
     let tree = TempDir::new().unwrap();
     let _mounted = Mounted::at(tree.path().join("mounted"));
     let error = send_all(tree.path(), std::io::sink());
-    assert!(
-        matches!(error, Err(TreeSendError::OtherFileSystem { path }) if path == Path::new("mounted"))
-    );
+    assert!(matches!(
+        error,
+        Err(TreeSendError::OtherFileSystem { path }) if path == Path::new("mounted")
+    ));
 }
 
 /// The total size of three such files overflows a `u64`.

@@ -166,7 +166,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 
     #[test]
-    fn transfers_changes_between_rounds(seed: u64, rounds in prop::collection::vec(0..80_u16, 1..6)) {
+    fn transfers_changes_between_rounds(
+        seed: u64,
+        rounds in prop::collection::vec(0..80_u16, 1..6),
+    ) {
         between_rounds("/var/tmp", seed, &rounds);
         between_rounds("/dev/shm", seed, &rounds);
     }

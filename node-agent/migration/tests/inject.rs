@@ -256,7 +256,8 @@ fn sigstop_is_deferred_until_after_injection() {
 
 #[test]
 fn no_signal_is_lost() {
-    let script = r#"n=0; trap 'n=$((n+1)); echo "> $n"' USR1; cat <&0 & echo "> ready"; while :; do wait; done"#;
+    let script = r#"n=0; trap 'n=$((n+1)); echo "> $n"' USR1;
+        cat <&0 & echo "> ready"; while :; do wait; done"#;
     let mut program = TestProcess::spawn(Command::new("sh").args(["-c", script]));
     program.expect_line("ready");
 
@@ -316,7 +317,10 @@ fn failed_syscall_is_reported_and_harmless() {
     let mut program = TestProcess::start("wait");
     let error = inject_syscalls(program.pid(), |visit| visit.close(-1)).unwrap_err();
     assert!(
-        matches!(&error, InjectError::Syscall { cause, .. } if cause.raw_os_error() == Some(libc::EBADF)),
+        matches!(
+            &error,
+            InjectError::Syscall { cause, .. } if cause.raw_os_error() == Some(libc::EBADF)
+        ),
         "{error:?}"
     );
     program.expect_line("received 2000");

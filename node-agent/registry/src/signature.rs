@@ -179,7 +179,8 @@ mod tests {
     const OTHER_KEY: &str = include_str!("../testdata/other.pub");
     const BUNDLE: &[u8] = include_bytes!("../testdata/bundle.json");
     const DOCUMENT: &[u8] = include_bytes!("../testdata/simple.json");
-    const SIGNATURE: &str = "MEUCIA/oD4mOu69+r4Eun5JaPk51ngNFA/zKQwsfMetv2BiXAiEAyughJjon3J+dxevYkvo8/wI3o8A3q5VAh3O1ZTh3cYI=";
+    const SIGNATURE: &str = "MEUCIA/oD4mOu69+r4Eun5JaPk51ngNFA/zKQwsfMetv2BiXAiEAyughJjon\
+        3J+dxevYkvo8/wI3o8A3q5VAh3O1ZTh3cYI=";
     const IMAGE: &str = "sha256:b72966823904cd17daa7d0eeccaa548dca089a27d46dae0b7a62f7aea02258bf";
 
     #[test]

@@ -132,7 +132,10 @@ fn container_survives_agent_crash() {
         .expect("an agent");
 
     let instance = bundle.instance.clone();
-    let running = || matches!(node.runtime.last_state(&instance), Ok(Some(state)) if state.phase == ContainerPhase::Running);
+    let running = || {
+        let state = node.runtime.last_state(&instance);
+        matches!(state, Ok(Some(state)) if state.phase == ContainerPhase::Running)
+    };
     eventually("the container runs", running);
     agent.kill().expect("kill -9");
     agent.wait().expect("wait");

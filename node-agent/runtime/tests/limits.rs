@@ -148,7 +148,8 @@ fn nofile_is_capped_at_host_limit() {
     let usual = ceiling.min(65_536).to_string();
     assert_eq!(log, [usual.clone(), usual]);
 
-    let rlimit = serde_json::json!({ "type": "RLIMIT_NOFILE", "soft": 1_000_000_000, "hard": 1_000_000_000 });
+    let files = 1_000_000_000;
+    let rlimit = serde_json::json!({ "type": "RLIMIT_NOFILE", "soft": files, "hard": files });
     let rlimits = vec![serde_json::from_value(rlimit).expect("a limit")];
     let overrides = SpecOverrides { rlimits, ..sh("ulimit -n") };
     let (exit, log) = node.run(&node.bundle("many@1", &overrides));

@@ -348,7 +348,8 @@ fn log_continues_mid_line() {
 }
 
 /// A script that prints in a loop and holds enough memory to keep the pager busy for a while.
-const LARGE: &str = r#"busybox awk 'BEGIN { s = "x"; while (++i < 28) s = s s; while (1) { print length(s); system("sleep 0.02") } }'"#;
+const LARGE: &str = r#"busybox awk 'BEGIN { s = "x"; while (++i < 28) s = s s;
+    while (1) { print length(s); system("sleep 0.02") } }'"#;
 
 #[test]
 fn pager_crash_kills_container_with_reason() {

@@ -396,7 +396,8 @@ mod tests {
 
     #[test]
     fn finds_submounts() {
-        let mounts = "21 1 8:1 / / rw - ext4 x rw\n30 21 0:5 / /srv rw - tmpfs x rw\n31 30 0:6 / /srv/disk1 rw - tmpfs x rw\n32 21 0:7 / /a\\040b/c rw - tmpfs x rw\n";
+        let mounts = "21 1 8:1 / / rw - ext4 x rw\n30 21 0:5 / /srv rw - tmpfs x rw\n\
+            31 30 0:6 / /srv/disk1 rw - tmpfs x rw\n32 21 0:7 / /a\\040b/c rw - tmpfs x rw\n";
         for (dir, below) in [
             ("/srv", Some("/srv/disk1")),
             ("/srv/disk1", None),

@@ -366,7 +366,10 @@ mod tests {
                  NET_RAW",
             ),
             (
-                json!({"command": ["ping"], "securityContext": {"capabilities": {"add": ["NET_RAW"]}}}),
+                json!({
+                    "command": ["ping"],
+                    "securityContext": {"capabilities": {"add": ["NET_RAW"]}},
+                }),
                 "",
             ),
             (

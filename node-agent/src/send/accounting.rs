@@ -187,7 +187,8 @@ mod tests {
     fn operations() -> impl Strategy<Value = Vec<Operation>> {
         let process = || 1..4_u32;
         let operation = prop_oneof![
-            8 => (process(), 0..12_u64, 0..3_u8).prop_map(|(process, page, to)| Operation::Write(process, page, to)),
+            8 => (process(), 0..12_u64, 0..3_u8)
+                .prop_map(|(process, page, to)| Operation::Write(process, page, to)),
             2 => (process(), 0..12_u64).prop_map(|(process, page)| Operation::Unmap(process, page)),
             1 => process().prop_map(Operation::Exec),
             1 => process().prop_map(Operation::Exit),
@@ -294,11 +295,19 @@ mod tests {
             world.scan();
             (1..4).for_each(|process| world.send(process));
             prop_assert_eq!(world.accounting.pending_bytes(), 0);
-            let full = |memory: &Memory| -> Memory { memory.clone().into_iter().filter(|(_, to)| *to != 0).collect() };
-            let want: BTreeMap<u32, Memory> = world.task.iter().map(|(process, (_, memory))| (*process, full(memory))).collect();
+            let full = |memory: &Memory| -> Memory {
+                memory.clone().into_iter().filter(|(_, to)| *to != 0).collect()
+            };
+            let want: BTreeMap<u32, Memory> =
+                world.task.iter().map(|(process, (_, memory))| (*process, full(memory))).collect();
             for process in 1..4 {
                 let have = world.target.get(&process).cloned().unwrap_or_default();
-                prop_assert_eq!(&have, &want.get(&process).cloned().unwrap_or_default(), "process {}", process);
+                prop_assert_eq!(
+                    &have,
+                    &want.get(&process).cloned().unwrap_or_default(),
+                    "process {}",
+                    process
+                );
             }
         }
     }

@@ -168,7 +168,10 @@ mod tests {
         ] {
             let outcome = finish(dir.path(), ("a", attempt), &script(command));
             assert!(
-                matches!(&outcome, Outcome::Failure(why) if why.starts_with(start) && why.ends_with(end)),
+                matches!(
+                    &outcome,
+                    Outcome::Failure(why) if why.starts_with(start) && why.ends_with(end)
+                ),
                 "{outcome:?}"
             );
         }

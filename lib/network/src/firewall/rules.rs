@@ -95,7 +95,10 @@ fn floating_replies(node: &Node<'_>, rules: &FirewallRules) -> String {
         r#"
 table bridge dray {{
     map floating_of {{ type ipv4_addr : ipv4_addr; elements = {{ {pairs} }} }}
-    set asked {{ type ether_addr . inet_service . ipv4_addr . inet_service; flags dynamic,timeout; timeout 30s; }}
+    set asked {{
+        type ether_addr . inet_service . ipv4_addr . inet_service
+        flags dynamic,timeout; timeout 30s;
+    }}
     set askers {{ type ipv4_addr; flags dynamic,timeout; timeout 30s; }}
     set fragmented {{ typeof ip saddr . ip daddr . ip id; flags dynamic,timeout; timeout 1s; }}
 
@@ -104,14 +107,16 @@ table bridge dray {{
         ip saddr != {range} accept
         ip daddr . meta l4proto . th dport != @floating_ports accept
         # One client must not fill the set.
-        ether daddr . udp dport . ip saddr . udp sport != @asked update @askers {{ ip saddr limit rate over 300/second burst 1000 packets }} accept
+        ether daddr . udp dport . ip saddr . udp sport != @asked \
+            update @askers {{ ip saddr limit rate over 300/second burst 1000 packets }} accept
         update @asked {{ ether daddr . udp dport . ip saddr . udp sport }}
     }}
 
     chain floating_replies {{
         type filter hook prerouting priority -100; policy accept;
         ip protocol != udp accept
-        ip frag-off & 0x1fff != 0 ip saddr . ip daddr . ip id @fragmented ip saddr set ip saddr map @floating_of
+        ip frag-off & 0x1fff != 0 ip saddr . ip daddr . ip id @fragmented \
+            ip saddr set ip saddr map @floating_of
         ip frag-off & 0x1fff != 0 accept
         ether saddr . udp sport . ip daddr . udp dport != @asked accept
         ip frag-off & 0x2000 != 0 update @fragmented {{ ip saddr . ip daddr . ip id }}
@@ -215,12 +220,15 @@ table bridge dray {{
         type filter hook prerouting priority -300; policy accept;
         iifname != "{HOST_END_PREFIX}*" accept
         ether type ip iifname . ether saddr . ip saddr @owners accept
-        ether type arp iifname . ether saddr . arp saddr ip @owners iifname . arp saddr ether . arp saddr ip @owners accept
+        ether type arp iifname . ether saddr . arp saddr ip @owners \
+            iifname . arp saddr ether . arp saddr ip @owners accept
         drop
     }}
 
-    # Ingress policy: only admitted clients may connect to closed tasks. Replies to their own UDP requests arrive on high ports.
-    # Denied packets are passed up to the node, which rejects them: not every kernel can reject in a bridge table.
+    # Ingress policy: only admitted clients may connect to closed tasks. Replies to their own UDP
+    # requests arrive on high ports.
+    # Denied packets are passed up to the node, which rejects them: not every kernel can reject in a
+    # bridge table.
     chain arriving {{
         type filter hook prerouting priority -200; policy accept;
         ip daddr != @closed accept
@@ -287,19 +295,23 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     format!(
         r#"
 table ip dray {{
-{nodes}{gateways}{closed}{sealed}{published}{schedulers}{floating}    set counted {{ type ipv4_addr; flags dynamic; }}
+{nodes}{gateways}{closed}{sealed}{published}{schedulers}{floating}
+    set counted {{ type ipv4_addr; flags dynamic; }}
     set callers {{ type ipv4_addr; flags dynamic; }}
     set askers {{ type ipv4_addr; flags dynamic,timeout; timeout 10s; }}
 
-    # Don't track VXLAN, so that no task connection can affect its routing, nor DNS, so that it can't fill the conntrack table.
+    # Don't track VXLAN, so that no task connection can affect its routing, nor DNS, so that it
+    # can't fill the conntrack table.
     chain untracked_in {{
         type filter hook prerouting priority raw; policy accept;
         iifname != "{BRIDGE}" udp dport {port} notrack
         iifname "{BRIDGE}" ip daddr {resolver} udp dport 53 notrack
-        # A node may see only a part of a floating IP's connection. UDP has no flags that tell a reply, so it is tracked.
+        # A node may see only a part of a floating IP's connection. UDP has no flags that tell a
+        # reply, so it is tracked.
         ip daddr @floating meta l4proto != udp notrack
         ip saddr @floating meta l4proto != udp fib daddr type != local notrack
-        # The service IP has no ready backend. This comes before routing, because the node may have no default route.
+        # The service IP has no ready backend. This comes before routing, because the node may have
+        # no default route.
         iifname "{BRIDGE}" ip daddr {services} meta l4proto tcp reject with tcp reset
         iifname "{BRIDGE}" ip daddr {services} reject
     }}
@@ -310,7 +322,8 @@ table ip dray {{
         oifname "{BRIDGE}" ip saddr {resolver} udp sport 53 notrack
     }}
 {received}{forwarded}
-    # Drop ICMP redirects for connections routed via another node: tasks would apply them to other connections too.
+    # Drop ICMP redirects for connections routed via another node: tasks would apply them to other
+    # connections too.
     # Don't reject DNS queries while the agent restarts, so that clients retry.
     chain said {{
         type filter hook output priority filter; policy accept;
@@ -334,7 +347,8 @@ fn floating_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let remote = set("floating_elsewhere", "ipv4_addr", remote.map(|(address, _)| address));
 
     format!(
-        r#"{all}{remote}{ports}    set detours {{ type ipv4_addr; flags dynamic,timeout; timeout 2s; }}
+        r#"{all}{remote}{ports}
+    set detours {{ type ipv4_addr; flags dynamic,timeout; timeout 2s; }}
 
     # A floating IP accepts connections only on its declared ports, and replies to its own.
     chain to_floating {{
@@ -383,8 +397,11 @@ fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
         ip saddr @gateways accept
         {own}
         # Rate-limit DNS per task, so that one task can't starve the others.
-        ip daddr {resolver} udp dport 53 update @askers {{ ip saddr limit rate over {DNS_QUERIES_PER_SECOND_MAX}/second burst {DNS_QUERIES_PER_SECOND_MAX} packets }} drop
-        ip daddr {resolver} tcp dport 53 ct state new add @callers {{ ip saddr ct count over {DNS_CONNECTIONS_MAX} }} drop
+        ip daddr {resolver} udp dport 53 update @askers {{ \
+            ip saddr limit rate over {DNS_QUERIES_PER_SECOND_MAX}/second \
+            burst {DNS_QUERIES_PER_SECOND_MAX} packets }} drop
+        ip daddr {resolver} tcp dport 53 ct state new \
+            add @callers {{ ip saddr ct count over {DNS_CONNECTIONS_MAX} }} drop
         ip daddr {resolver} udp dport 53 accept
         ip daddr {resolver} tcp dport 53 accept
         meta l4proto tcp reject with tcp reset
@@ -433,8 +450,10 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
         oifname "{BRIDGE}" accept
         ct state established accept
         {closed_metadata}
-        ip saddr . meta l4proto . th sport @floating_ports tcp flags & (syn | ack) != syn ip daddr != @nodes accept
-        ip saddr @floating icmp type {{ echo-reply, destination-unreachable }} ip daddr != @nodes accept
+        ip saddr . meta l4proto . th sport @floating_ports tcp flags & (syn | ack) != syn \
+            ip daddr != @nodes accept
+        ip saddr @floating icmp type {{ echo-reply, destination-unreachable }} \
+            ip daddr != @nodes accept
         # Limit connections per task, so that one task can't fill the conntrack table.
         ct state new add @counted {{ ip saddr ct count over {CONNECTIONS_MAX} }} drop
         ip saddr @sealed jump refused
@@ -466,7 +485,8 @@ table ip dray {{
     # Connections that were opened on another node are routed via that node.
     chain led_back {{
         type filter hook prerouting priority mangle; policy accept;
-        iifname "{BRIDGE}" ct mark & {GATEWAY_MARK_MASK:#x} == {GATEWAY_MARK:#x} meta mark set ct mark
+        iifname "{BRIDGE}" ct mark & {GATEWAY_MARK_MASK:#x} == {GATEWAY_MARK:#x} \
+            meta mark set ct mark
     }}
 
     chain entering {{

@@ -7,7 +7,7 @@ use tokio_stream::StreamExt;
 
 use super::*;
 use crate::connect::ExpectedPeer;
-use crate::tls::{CertificateFiles, Connection, install_crypto};
+use crate::tls::{CertificateFiles, Connection, NODE_SERVER_NAME, install_crypto};
 
 const HOUR_MS: u64 = 3_600_000;
 /// A time in 2030.
@@ -61,9 +61,9 @@ fn only_a_scheduler_has_its_dns_names() {
         let names = CertificateSubject::new(uri.parse().unwrap(), Duration::ZERO)
             .alternative_names()
             .unwrap();
-        names.iter().any(
-            |name| matches!(name, SanType::DnsName(name) if name.as_str() != crate::tls::NODE_SERVER_NAME),
-        )
+        names
+            .iter()
+            .any(|name| matches!(name, SanType::DnsName(name) if name.as_str() != NODE_SERVER_NAME))
     };
     assert!(has_name("dray://scheduler/1") && !has_name("dray://node/scheduler-1"));
 }

@@ -165,14 +165,20 @@ fn blocks() -> impl Strategy<Value = Vec<Option<u8>>> {
 
 proptest! {
     #[test]
-    fn any_base_is_repaired_with_only_its_differences(wanted in blocks(), base in blocks(), is_snapshot: bool) {
+    fn any_base_is_repaired_with_only_its_differences(
+        wanted in blocks(),
+        base in blocks(),
+        is_snapshot: bool,
+    ) {
         let test_dir = TestDir::new();
         let image = test_dir.path("image");
         let dir = test_dir.dir("copy");
         write_image(&image, &wanted);
         write_image(&dir.join("image"), &base);
         let before = fs::read(dir.join("image")).unwrap();
-        let open = || LocalReplica::open(&dir, wanted.len() as u64 * 4096, ReplicaLink::default()).unwrap();
+        let open = || {
+            LocalReplica::open(&dir, wanted.len() as u64 * 4096, ReplicaLink::default()).unwrap()
+        };
 
         let mut replica = open();
         let mut round = Vec::new();
@@ -194,7 +200,10 @@ proptest! {
         send_at_rest(&image, &mut replica, &mut round);
         let received = receive_and_commit(&mut replica, &round[..]).unwrap();
 
-        let lacking = wanted.iter().enumerate().filter(|(at, block)| block.is_some() && base.get(*at) != Some(block));
+        let lacking = wanted
+            .iter()
+            .enumerate()
+            .filter(|(at, block)| block.is_some() && base.get(*at) != Some(block));
         prop_assert_eq!(received.summary.data_bytes, lacking.count() as u64 * 4096);
         prop_assert!(fs::read(dir.join("image")).unwrap() == fs::read(&image).unwrap());
     }

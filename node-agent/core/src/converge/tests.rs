@@ -498,15 +498,50 @@ fn source_cancels_before_scheduler_deadline() {
 proptest! {
     #[test]
     fn always_finishes_by_timeout(
-        memory in 0..4_000 * MB, hot in 0..4_000 * MB, dirty in 0..2_000 * MB, bandwidth in MB..5_000 * MB,
-        ignores_throttle: bool, precopy: bool, single_round: bool, force: bool, budget in 0..500_u64, within in 0..20_000_u64,
-        limit in proptest::option::of(MB..100 * MB), wait: bool, file in 0..1_000 * MB, file_dirty in 0..100 * MB,
+        memory in 0..4_000 * MB,
+        hot in 0..4_000 * MB,
+        dirty in 0..2_000 * MB,
+        bandwidth in MB..5_000 * MB,
+        ignores_throttle: bool,
+        precopy: bool,
+        single_round: bool,
+        force: bool,
+        budget in 0..500_u64,
+        within in 0..20_000_u64,
+        limit in proptest::option::of(MB..100 * MB),
+        wait: bool,
+        file in 0..1_000 * MB,
+        file_dirty in 0..100 * MB,
     ) {
-        let task = Task { memory, hot: hot.min(memory), dirty, bandwidth: limit.map_or(bandwidth, |l| l.min(bandwidth)), ignores_throttle, file, file_dirty };
-        let policy = PrecopyPolicy { precopy, single_round, budget: ms(budget), timeout: ms(within), force, limit };
-        let run = simulate(&task, policy, if wait { FreezeTrigger::Wait } else { FreezeTrigger::WhenReady });
+        let task = Task {
+            memory,
+            hot: hot.min(memory),
+            dirty,
+            bandwidth: limit.map_or(bandwidth, |l| l.min(bandwidth)),
+            ignores_throttle,
+            file,
+            file_dirty,
+        };
+        let policy = PrecopyPolicy {
+            precopy,
+            single_round,
+            budget: ms(budget),
+            timeout: ms(within),
+            force,
+            limit,
+        };
+        let run = simulate(
+            &task,
+            policy,
+            if wait { FreezeTrigger::Wait } else { FreezeTrigger::WhenReady },
+        );
         let last_round = FILES_PAUSE.max(GROUP_WAIT_PAUSE) + ms(1) + GROUP_GRACE;
-        prop_assert!(run.elapsed <= ms(within) + last_round, "{:?} after {} rounds", run.elapsed, run.rounds);
+        prop_assert!(
+            run.elapsed <= ms(within) + last_round,
+            "{:?} after {} rounds",
+            run.elapsed,
+            run.rounds
+        );
         // The outcome must be one that the policy allows.
         prop_assert!(force || run.verdict != PrecopyAction::Force);
         prop_assert!(!wait || run.verdict == PrecopyAction::Cancel);

@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn keeps_last_relevant_lines() {
-        let noise = "Error (criu/util.c:1534): rlimit: Can't setup RLIMIT_NOFILE for self: Operation not permitted\n\n";
+        let noise = "Error (criu/util.c:1534): rlimit: Can't setup RLIMIT_NOFILE \
+            for self: Operation not permitted\n\n";
         let many: String = (0..20).map(|n| format!("Error (criu/x.c:{n}): no {n}\n")).collect();
         let tail = LogTail::of(&format!("{noise}{many}")).to_string();
         assert!(tail.contains("no 19") && tail.contains("no 8"), "{tail}");

@@ -193,12 +193,17 @@ mod tests {
     proptest! {
         #[test]
         fn frames_round_trip(payloads: Vec<Vec<u8>>) {
-            let payloads: Vec<Vec<u8>> = payloads.into_iter().filter(|payload| !payload.is_empty()).collect();
+            let payloads: Vec<Vec<u8>> =
+                payloads.into_iter().filter(|payload| !payload.is_empty()).collect();
             prop_assert_eq!(read_all(&stream(&payloads)).unwrap(), payloads);
         }
 
         #[test]
-        fn detects_any_bit_flip(payload in prop::collection::vec(any::<u8>(), 1..99), at: prop::sample::Index, bit in 0..8_u32) {
+        fn detects_any_bit_flip(
+            payload in prop::collection::vec(any::<u8>(), 1..99),
+            at: prop::sample::Index,
+            bit in 0..8_u32,
+        ) {
             let mut stream = stream(&[payload.clone(), payload]);
             let at = at.index(stream.len());
             stream[at] ^= 1_u8 << bit;
@@ -208,7 +213,10 @@ mod tests {
         }
 
         #[test]
-        fn detects_any_truncation(payload in prop::collection::vec(any::<u8>(), 1..99), at: prop::sample::Index) {
+        fn detects_any_truncation(
+            payload in prop::collection::vec(any::<u8>(), 1..99),
+            at: prop::sample::Index,
+        ) {
             let stream = stream(&[payload]);
             let cut = &stream[..at.index(stream.len())];
             let truncated = matches!(read_all(cut), Err(FrameError::Truncated { .. }));

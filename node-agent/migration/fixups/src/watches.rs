@@ -57,8 +57,8 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
 /// This searches the overlay's `layers`, because listing its `root` would trigger the watches.
 ///
 /// # Errors
-/// Fails if the watches, `root` or a part of a layer can't be read. Processes, descriptors and files
-/// that vanish meanwhile are skipped.
+/// Fails if the watches, `root` or a part of a layer can't be read. Processes, descriptors and
+/// files that vanish meanwhile are skipped.
 pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec<PathBuf>> {
     let overlay = fdinfo_device(stat(root)?.st_dev);
     let mut watched = BTreeSet::new();

@@ -344,7 +344,8 @@ mod tests {
         let write = (0_u32..3, 0_u64..40, vec(any::<u8>(), 1..8));
         let step = prop_oneof![
             6 => write.prop_map(|(process, page, marks)| StoreOp::Write { process, page, marks }),
-            3 => (0_u32..3, 0_u64..40, 0_u64..12).prop_map(|(process, page, pages)| StoreOp::Drop { process, page, pages }),
+            3 => (0_u32..3, 0_u64..40, 0_u64..12)
+                .prop_map(|(process, page, pages)| StoreOp::Drop { process, page, pages }),
             1 => (0_u32..3).prop_map(|process| StoreOp::Forget { process }),
         ];
         vec(step, 0..50)
@@ -405,7 +406,10 @@ mod tests {
                 perform(&mut store, &mut model, step);
                 fullest = fullest.max(model.len() as u64);
                 prop_assert_eq!(store.bytes(), model.len() as u64 * PAGE_BYTES);
-                prop_assert!(store.slots.end() <= fullest * PAGE_BYTES, "freed slots must be reused");
+                prop_assert!(
+                    store.slots.end() <= fullest * PAGE_BYTES,
+                    "freed slots must be reused"
+                );
             }
             for process in store.processes().collect::<Vec<_>>() {
                 store.set_excluded(process, all()).unwrap();

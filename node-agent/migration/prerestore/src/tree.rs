@@ -249,7 +249,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn exits_orphan_nobody_and_leave_a_part_of_the_wanted_tree(mut have in any_tree(), want in any_tree()) {
+        fn exits_orphan_nobody_and_leave_a_part_of_the_wanted_tree(
+            mut have in any_tree(),
+            want in any_tree(),
+        ) {
             prop_assert!(plan_exits(&borrowed(&want), &borrowed(&want)).is_empty());
 
             for (process, thread) in plan_exits(&borrowed(&have), &borrowed(&want)) {

@@ -272,7 +272,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_as_a_set_of_pages(left in spans(), right in spans(), one in (0_u64..60, 0_u64..20)) {
+        fn behaves_as_a_set_of_pages(
+            left in spans(),
+            right in spans(),
+            one in (0_u64..60, 0_u64..20),
+        ) {
             let (a, b) = (ranges(&left), ranges(&right));
             let (x, y) = (set(&left), set(&right));
             prop_assert_eq!(model(&a), x.clone());

@@ -296,7 +296,8 @@ mod tests {
 40 31 0:37 / /sys/fs/cgroup/systemd rw,relatime - cgroup cgroup rw,name=systemd
 41 31 0:38 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw
 ";
-    const HYBRID_SELF: &str = "8:pids:/\n6:freezer:/\n5:devices:/\n4:memory:/up/me\n1:cpu,cpuacct:/\n9:name=systemd:/\n0::/\n";
+    const HYBRID_SELF: &str = "8:pids:/\n6:freezer:/\n5:devices:/\n4:memory:/up/me\n\
+        1:cpu,cpuacct:/\n9:name=systemd:/\n0::/\n";
     const V2: &str =
         "25 30 0:22 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
 

@@ -266,7 +266,8 @@ mod tests {
         assert_eq!(io(&hierarchy).expect("read"), None);
 
         // The kernel prints a device without statistics on the same line as the next device.
-        let text = "7:1 8:0 rbytes=4096 wbytes=512 rios=1 wios=1 dbytes=0 dios=0\n259:70000 rbytes=1 wbytes=0 rios=1\n";
+        let text = "7:1 8:0 rbytes=4096 wbytes=512 rios=1 wios=1 dbytes=0 dios=0\n\
+            259:70000 rbytes=1 wbytes=0 rios=1\n";
         fs::write(dir.path().join("io.stat"), text).expect("write");
         let expected = IoUsage { read_bytes: 4097, written_bytes: 512 };
         assert_eq!(io(&hierarchy).expect("read"), Some(expected));

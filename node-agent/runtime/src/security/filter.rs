@@ -283,7 +283,10 @@ mod tests {
 
     #[test]
     fn filter_decides_every_call_as_the_rules_do() {
-        let compare = |(name, op)| json!({ "names": [name], "action": "SCMP_ACT_TRAP", "args": [{ "index": 0, "op": op, "value": 10 }] });
+        let compare = |(name, op)| {
+            let argument = json!({ "index": 0, "op": op, "value": 10 });
+            json!({ "names": [name], "action": "SCMP_ACT_TRAP", "args": [argument] })
+        };
         let [lt, le, gt, ge] = [
             ("read", "SCMP_CMP_LT"),
             ("write", "SCMP_CMP_LE"),

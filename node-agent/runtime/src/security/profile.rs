@@ -30,55 +30,75 @@ use oci_spec::runtime::{
 
 /// Syscalls allowed on every architecture.
 const COMMON: &str = "
-    accept accept4 bind connect getpeername getsockname getsockopt listen recvfrom recvmmsg recvmsg sendmmsg sendmsg
+    accept accept4 bind connect getpeername getsockname getsockopt listen recvfrom recvmmsg recvmsg
+    sendmmsg sendmsg
     sendto setsockopt shutdown socketpair
-    faccessat faccessat2 fchmodat fchmodat2 fchownat linkat mkdirat mknodat name_to_handle_at newfstatat openat
+    faccessat faccessat2 fchmodat fchmodat2 fchownat linkat mkdirat
+    mknodat name_to_handle_at newfstatat openat
     openat2 readlinkat renameat renameat2 statx symlinkat unlinkat utimensat
     chdir chroot fchdir getcwd fchmod fchown fstat fstatfs statfs truncate ftruncate umask
-    close close_range copy_file_range dup dup3 fadvise64 fallocate fdatasync flock fsync ioctl lseek memfd_create
-    pipe2 pread64 preadv preadv2 pwrite64 pwritev pwritev2 read readahead readv sendfile splice sync sync_file_range
+    close close_range copy_file_range dup dup3 fadvise64 fallocate
+    fdatasync flock fsync ioctl lseek memfd_create
+    pipe2 pread64 preadv preadv2 pwrite64 pwritev pwritev2 read readahead readv sendfile splice sync
+    sync_file_range
     syncfs tee vmsplice write writev getdents64
-    fgetxattr flistxattr fremovexattr fsetxattr getxattr lgetxattr listxattr llistxattr lremovexattr lsetxattr
+    fgetxattr flistxattr fremovexattr fsetxattr getxattr lgetxattr
+    listxattr llistxattr lremovexattr lsetxattr
     removexattr setxattr
-    epoll_create1 epoll_ctl epoll_pwait epoll_pwait2 eventfd2 inotify_add_watch inotify_init1 inotify_rm_watch
+    epoll_create1 epoll_ctl epoll_pwait epoll_pwait2 eventfd2
+    inotify_add_watch inotify_init1 inotify_rm_watch
     ppoll pselect6 signalfd4 timerfd_create timerfd_gettime timerfd_settime
     io_cancel io_destroy io_getevents io_pgetevents io_setup io_submit
-    execve execveat exit exit_group kcmp kill pidfd_getfd pidfd_open pidfd_send_signal ptrace tgkill tkill wait4
+    execve execveat exit exit_group kcmp kill pidfd_getfd pidfd_open
+    pidfd_send_signal ptrace tgkill tkill wait4
     waitid process_madvise process_mrelease process_vm_readv process_vm_writev
-    capget capset getegid geteuid getgid getgroups getpgid getpid getppid getresgid getresuid getsid gettid getuid
+    capget capset getegid geteuid getgid getgroups getpgid getpid getppid
+    getresgid getresuid getsid gettid getuid
     setfsgid setfsuid setgid setgroups setpgid setregid setresgid setresuid setreuid setsid setuid
-    getcpu getpriority getrlimit getrusage ioprio_get ioprio_set prlimit64 sched_getaffinity sched_getattr
-    sched_get_priority_max sched_get_priority_min sched_getparam sched_getscheduler sched_rr_get_interval
-    sched_setaffinity sched_setattr sched_setparam sched_setscheduler sched_yield setpriority setrlimit sysinfo times
+    getcpu getpriority getrlimit getrusage ioprio_get ioprio_set
+    prlimit64 sched_getaffinity sched_getattr
+    sched_get_priority_max sched_get_priority_min sched_getparam
+    sched_getscheduler sched_rr_get_interval
+    sched_setaffinity sched_setattr sched_setparam sched_setscheduler sched_yield setpriority
+    setrlimit sysinfo times
     uname
     futex futex_requeue futex_wait futex_waitv futex_wake get_robust_list membarrier restart_syscall
     set_robust_list set_tid_address
-    brk get_mempolicy madvise mbind memfd_secret mincore mlock mlock2 mlockall mmap mprotect mremap msync munlock
+    brk get_mempolicy madvise mbind memfd_secret mincore mlock mlock2
+    mlockall mmap mprotect mremap msync munlock
     munlockall munmap remap_file_pages set_mempolicy set_mempolicy_home_node
     map_shadow_stack
-    adjtimex clock_adjtime clock_getres clock_gettime clock_nanosleep getitimer gettimeofday nanosleep setitimer
+    adjtimex clock_adjtime clock_getres clock_gettime clock_nanosleep
+    getitimer gettimeofday nanosleep setitimer
     timer_create timer_delete timer_getoverrun timer_gettime timer_settime
-    rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo rt_sigreturn rt_sigsuspend rt_sigtimedwait
+    rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo
+    rt_sigreturn rt_sigsuspend rt_sigtimedwait
     rt_tgsigqueueinfo sigaltstack
-    mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedsend mq_unlink msgctl msgget msgrcv msgsnd semctl semget
+    mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedsend mq_unlink msgctl msgget msgrcv
+    msgsnd semctl semget
     semop semtimedop shmat shmctl shmdt shmget
     getrandom seccomp
 ";
 
 /// Allowed legacy syscalls, which newer architectures lack.
 const LEGACY: &str = "
-    access chmod chown creat lchown link lstat mkdir mknod open readlink rename rmdir stat symlink unlink utime utimes
+    access chmod chown creat lchown link lstat mkdir mknod open readlink rename rmdir stat symlink
+    unlink utime utimes
     futimesat
     alarm dup2 epoll_create epoll_wait epoll_ctl_old epoll_wait_old eventfd fork getdents getpgrp
-    get_thread_area inotify_init pause pipe poll select set_thread_area signalfd time uretprobe vfork
+    get_thread_area inotify_init pause pipe poll select
+    set_thread_area signalfd time uretprobe vfork
 ";
 
 /// Syscalls that fail with `EPERM` on every architecture.
 const FORBIDDEN: &str = "
-    fsconfig fsmount fsopen fspick mount mount_setattr move_mount open_tree pivot_root setns umount2 unshare
-    acct clock_settime delete_module finit_module init_module kexec_file_load kexec_load quotactl quotactl_fd reboot
+    fsconfig fsmount fsopen fspick mount mount_setattr move_mount
+    open_tree pivot_root setns umount2 unshare
+    acct clock_settime delete_module finit_module init_module kexec_file_load kexec_load quotactl
+    quotactl_fd reboot
     setdomainname sethostname settimeofday swapoff swapon syslog vhangup
-    add_key bpf fanotify_init fanotify_mark keyctl migrate_pages move_pages open_by_handle_at perf_event_open request_key
+    add_key bpf fanotify_init fanotify_mark keyctl migrate_pages move_pages open_by_handle_at
+    perf_event_open request_key
     userfaultfd
     io_uring_enter io_uring_register io_uring_setup
 ";

@@ -152,7 +152,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(6))]
 
     #[test]
-    fn inodes_survive_changes_between_rounds(seed: u64, rounds in prop::collection::vec(0..120_u16, 1..5)) {
+    fn inodes_survive_changes_between_rounds(
+        seed: u64,
+        rounds in prop::collection::vec(0..120_u16, 1..5),
+    ) {
         let mut transfer = Transfer::new(seed);
         // What the node looks up in the new root must not hide what arrives later.
         inodes(&transfer.target.trees()[0]);

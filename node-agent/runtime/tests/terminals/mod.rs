@@ -66,7 +66,8 @@ fn nested_shell_keeps_job_control() {
 #[test]
 fn exited_job_stays_foreground_group() {
     // A migration interrupts a sleep, in which case Perl's `sleep` returns zero.
-    let script = "briefly { foreground *STDIN }; END { sleep 1 while print 'group ', tcgetpgrp(0), qq(.\n) }";
+    let script = "briefly { foreground *STDIN }; END { sleep 1 while print \
+        'group ', tcgetpgrp(0), qq(.\n) }";
     Task::start(perl(script)).migrate().migrate().wait_for_output("group 2.");
 }
 

@@ -144,19 +144,26 @@ pub(super) fn with_hint(host: &str, error: impl Into<anyhow::Error>) -> anyhow::
         Some(RegistryError::Denied(_)) => {
             format!("check the image name, or log in with `{login} --username NAME`")
         }
-        Some(RegistryError::Untrusted(_)) => format!("specify its CA certificate with `{login} --ca-file FILE`"),
+        Some(RegistryError::Untrusted(_)) => {
+            format!("specify its CA certificate with `{login} --ca-file FILE`")
+        }
         Some(RegistryError::NotTls) => format!("allow plain HTTP with `{login} --plain-http`"),
-Some(RegistryError::Unreachable(_)) if host.starts_with("localhost") || host.starts_with("127.") => {
-"this address refers to the node itself; from a local cluster, reach your machine at the address \
- of its default gateway".into()
-}
+        Some(RegistryError::Unreachable(_))
+            if host.starts_with("localhost") || host.starts_with("127.") =>
+        {
+            "this address refers to the node itself; from a local cluster, reach your machine at \
+             the address of its default gateway"
+                .into()
+        }
         Some(RegistryError::Unreachable(_)) => {
             format!(
                 "configure a proxy or mirror with `{login}`, or import the image with `clusterctl \
                  image import FILE`"
             )
         }
-        Some(RegistryError::Busy { .. } | RegistryError::Interrupted(_)) => "try again later".into(),
+        Some(RegistryError::Busy { .. } | RegistryError::Interrupted(_)) => {
+            "try again later".into()
+        }
         Some(RegistryError::NotFound(_)) => {
             "check the image name, or find it with `clusterctl image search`".into()
         }

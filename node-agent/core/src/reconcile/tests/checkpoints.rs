@@ -14,7 +14,8 @@ use crate::report::checkpoint_file_reports;
 
 fn checkpoint_request(name: &str, leave_running: bool) -> CheckpointAssignment {
     let spec = serde_json::json!({
-        "kind": "service", "replicas": 1, "template": {"containers": [{"name": "main", "image": "redis:7"}]},
+        "kind": "service", "replicas": 1,
+        "template": {"containers": [{"name": "main", "image": "redis:7"}]},
     });
     let params = migration(Side::Source, MigrationPhase::Prepared).params;
 

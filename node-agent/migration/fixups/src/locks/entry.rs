@@ -153,7 +153,9 @@ mod tests {
 
     #[test]
     fn extracts_locks_from_fdinfo() {
-        let info = "pos:\t0\nflags:\t02100002\nlock:\t1: POSIX  ADVISORY  WRITE 7 fe:00:26 120 120\nlock:\t2: FLOCK  ADVISORY  READ 7 fe:00:26 0 EOF\n";
+        let info = "pos:\t0\nflags:\t02100002\n\
+            lock:\t1: POSIX  ADVISORY  WRITE 7 fe:00:26 120 120\n\
+            lock:\t2: FLOCK  ADVISORY  READ 7 fe:00:26 0 EOF\n";
         let kinds: Vec<LockKind> =
             LockEntry::parse_fdinfo(info).map(|entry| entry.lock.kind).collect();
         assert_eq!(kinds, [LockKind::Posix, LockKind::Flock]);

@@ -164,7 +164,8 @@ mod tests {
 
     #[test]
     fn detects_excess_thread_privileges() {
-        let within = "Uid:\t1000\t1009\nCapInh:0\nCapPrm:3\nCapEff:1\nCapBnd:3\nCapAmb:0\nNoNewPrivs:1\nSeccomp_filters:2";
+        let within = "Uid:\t1000\t1009\nCapInh:0\nCapPrm:3\nCapEff:1\nCapBnd:3\nCapAmb:0\n\
+            NoNewPrivs:1\nSeccomp_filters:2";
         let check = |first: &str| {
             thread_violation(&Fields::of(&format!("{first}\n{within}")), &security_context())
         };

@@ -104,9 +104,9 @@ mod tests {
 
     /// Renders the table of compared state as Markdown.
     fn markdown() -> String {
-        let mut text =
-            "### Carried and compared\n\n| name in messages | state | restored by |\n| --- | --- | --- |\n"
-                .to_owned();
+        let mut text = "### Carried and compared\n\n| name in messages | state | restored by |\n\
+             | --- | --- | --- |\n"
+            .to_owned();
         for (_, name, restored_by, what) in COMPARED {
             let restored_by = match restored_by {
                 RestoredBy::Criu => "CRIU",

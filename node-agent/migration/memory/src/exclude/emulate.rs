@@ -109,14 +109,18 @@ mod tests {
             withheld in proptest::collection::vec((0_u64..90, 1_u64..9), 0..9),
             room in 1_usize..20,
         ) {
-            let withheld: Ranges = withheld.iter().map(|(start, pages)| span(*start, start + pages)).collect();
+            let withheld: Ranges =
+                withheld.iter().map(|(start, pages)| span(*start, start + pages)).collect();
             let asked = span(3, 77);
             let (mut seen, mut at) = (Ranges::new(), asked.start);
             while at < asked.end {
-                let (regions, end) = scan_excluding(Span { start: at, ..asked }, room, &withheld, kernel).unwrap();
+                let (regions, end) =
+                    scan_excluding(Span { start: at, ..asked }, room, &withheld, kernel).unwrap();
                 prop_assert!(end > at && regions.len() <= room);
                 prop_assert!(regions.iter().all(|region| region.start >= at && region.end <= end));
-                regions.iter().for_each(|region| seen.insert(Span { start: region.start, end: region.end }));
+                regions
+                    .iter()
+                    .for_each(|region| seen.insert(Span { start: region.start, end: region.end }));
                 at = end;
             }
             let even = (3..77).filter(|page| page % 2 == 0).map(|page| span(page, page + 1));

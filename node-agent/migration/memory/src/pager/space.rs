@@ -331,14 +331,23 @@ mod tests {
                 }
                 for (page, content) in &model {
                     let found = match space.fault_action(page * PAGE_BYTES) {
-                        FaultAction::Copy(extent) => Some(extent.within(span(*page, 1)).offset / PAGE_BYTES),
+                        FaultAction::Copy(extent) => {
+                            Some(extent.within(span(*page, 1)).offset / PAGE_BYTES)
+                        }
                         FaultAction::Zero => None,
                         FaultAction::Later => panic!("no remap should be deferred"),
                     };
                     prop_assert_eq!(found, *content, "page {}", page);
                 }
                 let missing = model.values().flatten().count() as u64;
-                prop_assert_eq!(space.missing.within(Span { start: 0, end: u64::MAX }).collect::<Extents>().pages(), missing);
+                prop_assert_eq!(
+                    space
+                        .missing
+                        .within(Span { start: 0, end: u64::MAX })
+                        .collect::<Extents>()
+                        .pages(),
+                    missing
+                );
             }
         }
     }

@@ -175,13 +175,17 @@ mod tests {
             let (mut extents, mut pages) = (Extents::default(), BTreeMap::new());
             for (start, count, to) in steps as Vec<Step> {
                 let removed: Extents = extents.remove(span(start, count)).into_iter().collect();
-                let expected: BTreeMap<u64, u64> = pages.range(start..start + count).map(|(p, o)| (*p, *o)).collect();
+                let expected: BTreeMap<u64, u64> =
+                    pages.range(start..start + count).map(|(p, o)| (*p, *o)).collect();
                 prop_assert_eq!(model(&removed), expected);
                 pages.retain(|page, _| !(start..start + count).contains(page));
                 if let Some(to) = to {
                     // Use few distinct offsets, so that neighbors are often contiguous in the
                     // store.
-                    extents.insert(Extent { span: span(start, count), offset: (start + to * 100) * PAGE_BYTES });
+                    extents.insert(Extent {
+                        span: span(start, count),
+                        offset: (start + to * 100) * PAGE_BYTES,
+                    });
                     pages.extend((start..start + count).map(|page| (page, page + to * 100)));
                 }
                 prop_assert_eq!(&model(&extents), &pages);
@@ -189,9 +193,13 @@ mod tests {
             }
             let (start, count) = look;
             let within: Extents = extents.within(span(start, count)).collect();
-            let expected: BTreeMap<u64, u64> = pages.range(start..start + count).map(|(p, o)| (*p, *o)).collect();
+            let expected: BTreeMap<u64, u64> =
+                pages.range(start..start + count).map(|(p, o)| (*p, *o)).collect();
             prop_assert_eq!(model(&within), expected);
-            let next = extents.within(Span { start: start * PAGE_BYTES, end: u64::MAX }).next().map(|extent| extent.span.start);
+            let next = extents
+                .within(Span { start: start * PAGE_BYTES, end: u64::MAX })
+                .next()
+                .map(|extent| extent.span.start);
             prop_assert_eq!(next, pages.range(start..).next().map(|(page, _)| page * PAGE_BYTES));
         }
     }

@@ -284,7 +284,10 @@ impl<'a> End<'a> {
             _ => return Err(Unsupported::UnixConnection.into()),
         };
 
-        let listener = files.iter().position(|file| matches!(&file.object, Object::Unix(socket) if socket.listens_at(address, &client.link.maker)));
+        let listener = files.iter().position(|file| match &file.object {
+            Object::Unix(socket) => socket.listens_at(address, &client.link.maker),
+            _ => false,
+        });
         Ok(Origin::Accepted {
             listener: listener.ok_or(Unsupported::UnixConnection)?,
             address,

@@ -210,7 +210,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changes_lead_to_the_wanted_mappings(have in any_mappings(), want in any_mappings(), forks: bool) {
+        fn changes_lead_to_the_wanted_mappings(
+            have in any_mappings(),
+            want in any_mappings(),
+            forks: bool,
+        ) {
             let space = AddressSpace::default().diff(&[], &have).result;
             let diff = if forks { space.forked() } else { space }.diff(&[], &want);
 

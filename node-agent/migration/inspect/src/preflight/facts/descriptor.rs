@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn parses_fdinfo_fields() {
-        let info = "pos:\t0\nflags:\t04002\nmnt_id:\t16\nino:\t55\neventfd-count:                5\neventfd-id: 3\neventfd-semaphore: 1\n";
+        let info = "pos:\t0\nflags:\t04002\nmnt_id:\t16\nino:\t55\n\
+            eventfd-count:                5\neventfd-id: 3\neventfd-semaphore: 1\n";
         assert_eq!((number(info, "mnt_id"), number(info, SEMAPHORE)), (Some(16), Some(1)));
         assert_eq!(number("pos:\t0\n", SEMAPHORE), None);
     }

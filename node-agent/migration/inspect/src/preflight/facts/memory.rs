@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn sums_anonymous_shared_memory() {
-        let smaps = "7f00-7f01 rw-s 00000000 00:01 1026   /dev/zero (deleted)\nSize: 9 kB\nPss:  8 kB\n\
+        let smaps = "7f00-7f01 rw-s 00000000 00:01 1026   /dev/zero (deleted)\nSize: 9 kB\n\
+            Pss:  8 kB\n\
             Pss_Dirty:  8 kB\nVmFlags: rd wr sh\n\
             7f01-7f02 rw-s 00000000 00:41 3   /dev/shm/x\nPss:  16 kB\n\
             7f02-7f03 rw-p 00000000 00:00 0 \nPss:  32 kB\n\
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn copy_on_write_pages_count_per_process() {
-        let script = "x=$(head -c 16777216 /dev/zero | tr '\\0' x); exec 3<&0; (read y <&3) & echo $!; read y; wait";
+        let script = "x=$(head -c 16777216 /dev/zero | tr '\\0' x); exec 3<&0; \
+            (read y <&3) & echo $!; read y; wait";
         let mut parent = Command::new("bash")
             .args(["-c", script])
             .stdin(Stdio::piped())
