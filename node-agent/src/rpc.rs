@@ -51,6 +51,8 @@ pub(crate) async fn ask_silence(
     name: &NodeName,
     peer: &PeerNode,
 ) -> Option<PeerSilence> {
+    // A judgment: far above a round trip within a cluster. More would leave less of the lease in
+    // which to ask again.
     const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
     let mut client = peer_client(machine, name, peer.peer_address).ok()?;

@@ -11,6 +11,8 @@ use netlink_packet_netfilter::{
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 
+/// The kernel fills at most 32 KiB per datagram of a netlink dump, so twice that holds any
+/// response.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) struct NetfilterSocket {

@@ -20,7 +20,11 @@ use crate::node::NodeNetwork;
 use crate::sys::OFFLOAD_HEADER_BYTES;
 use crate::tool;
 
+/// How long a peer gets to answer. A judgment: far above a round trip within a cluster, yet a dead
+/// peer doesn't hold up the probe for long.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a probe's packet may be left to ksoftirqd. A judgment: a few time slices. With less, a
+/// busy node could seem to drop the packet.
 const SOFTIRQ_DELAY: Duration = Duration::from_millis(20);
 const IP_HEADER_BYTES: usize = 20;
 const ICMP_ECHO_REQUEST: u8 = 8;

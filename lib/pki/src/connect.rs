@@ -18,6 +18,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::tls::{Connection, Credentials, HTTP_2, PAGE_STREAM, Peer, SERVER_NAME};
 
+/// Allows for one lost SYN, which Linux repeats after a second. More would delay trying the next
+/// address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The identity that the server of a connection must have.

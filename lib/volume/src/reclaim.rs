@@ -14,6 +14,8 @@ use rustix::fs::fstatvfs;
 
 use crate::sys;
 
+/// The pause after each step that frees blocks. Like the least size of a step below, it is a
+/// judgment: slower leaves more of the disk to tasks, but returns the space later.
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const STEP_BYTES_MIN: u64 = 8 << 20;
 /// Two minutes, because the scheduler already counts the space as free.

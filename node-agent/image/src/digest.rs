@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "sha256:";
 const HEX_LENGTH: usize = 64;
+/// A judgment: large enough that hashing, not system calls, takes the time.
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// The SHA-256 digest of some content.

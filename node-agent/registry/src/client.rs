@@ -14,6 +14,8 @@ use crate::{retry, tls};
 /// Docker Hub's host name in image references. Its registry and search APIs are served by other
 /// hosts.
 pub(crate) const DOCKER_HUB: &str = "docker.io";
+/// A judgment: allows for three lost SYNs on the way to a distant registry, yet reports an
+/// unreachable one while the user is still waiting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connection settings for a container image registry.

@@ -14,6 +14,8 @@ use crate::client::Repository;
 use crate::error::RegistryError;
 use crate::http::{RESPONSE_TIMEOUT, header};
 
+/// How much of a blob is read at once. A judgment: each read is a trip to a blocking thread, and
+/// each upload holds one chunk in memory.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Minimum average upload rate. A slower upload times out.
 const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 20_000;

@@ -6,6 +6,7 @@ use reqwest::{Client, Request, Response};
 
 use crate::error::RegistryError;
 
+/// The default of reqwest and of Go's HTTP client, with which registries are tested.
 const MAX_REDIRECTS: usize = 10;
 
 /// An HTTP client that goes where a registry sends it.

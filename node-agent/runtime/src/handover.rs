@@ -31,6 +31,7 @@ use crate::overlay::as_owner;
 
 /// How long a killed original is awaited. After that, its copy keeps trying to take the locks.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Short, because the copy stays frozen until it has the original's locks.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The handover of a frozen container, as its permit records it. Each step can be repeated after a

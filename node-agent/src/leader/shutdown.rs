@@ -14,7 +14,10 @@ use tokio::time::{sleep, timeout};
 use crate::machine::Config;
 use crate::node::StateStore;
 
+/// The pause between requests for the drain's progress. A judgment: it delays the machine's
+/// shutdown, while each request costs the leader little.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the schedulers get for one request. A judgment: a second more than connecting may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a shutdown waits for schedulers that don't respond. They may be shutting down too.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);

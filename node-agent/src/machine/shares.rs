@@ -13,6 +13,7 @@ use dray_model::node::Capabilities;
 use super::config::Config;
 use super::{Machine, blocking};
 
+/// A judgment: the check is cheap, and until the next one the node still offers an unmounted share.
 const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Types of file systems that only nodes on the same machine can share.

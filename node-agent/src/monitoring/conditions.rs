@@ -25,6 +25,8 @@ use crate::handle::NodeHandle;
 use crate::machine::{Machine, blocking};
 use crate::network::catalog::Catalog;
 
+/// The pause between probes. A judgment: it trades the work of an idle node for how soon a fault
+/// shows.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A probe must fail this often in a row, which takes longer than the agent's own repairs.
 const FAILURES_MIN: u32 = 4;

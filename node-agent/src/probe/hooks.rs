@@ -14,6 +14,7 @@ use crate::handle::NodeHandle;
 use crate::instance::InstanceContainer;
 use crate::machine::Machine;
 
+/// A judgment: long enough for a hook that loads data, yet a stuck one fails eventually.
 const POST_START_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long an HTTP `postStart` hook waits for the container to listen, and how often it tries.
 const LISTEN_TIMEOUT: Duration = Duration::from_mins(1);

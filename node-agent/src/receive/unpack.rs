@@ -58,6 +58,7 @@ pub(crate) enum ArchiveDestination {
 impl ArchiveDestination {
     /// While the task runs, the disk gets no backlog that the freeze would wait behind.
     fn apply(&mut self, reader: &mut impl Read, is_precopy: bool) -> Result<()> {
+        // A judgment: a sync lengthens the round, and a few files are no backlog.
         const UNSYNCED_FILES_MAX: u64 = 1000;
 
         match self {

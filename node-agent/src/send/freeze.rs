@@ -29,6 +29,8 @@ use crate::machine::spawn_blocking;
 const FREEZE_REPORT_DELAY: Duration = Duration::from_millis(500);
 /// The delay for a freeze with a limit.
 const LIMITED_FREEZE_REPORT_DELAY: Duration = Duration::from_millis(30);
+/// How long the checks may keep a freeze without a limit from being reported. A judgment: more than
+/// the 2 s that they wait for AIO requests.
 const UNREPORTED_CHECKS_MAX: Duration = Duration::from_secs(3);
 /// Interval between warnings that CRIU still holds a container whose dump was canceled.
 const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);

@@ -26,7 +26,9 @@ use super::engine::EngineChoice;
 use super::task::{DumpCandidate, blocks};
 use crate::machine::Machine;
 
+/// The first interval between a task's checks. It doubles while the task can migrate.
 const TICK: Duration = Duration::from_secs(1);
+/// A judgment: it trades the CPU time of the checks for how soon `get tasks` shows a new blocker.
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// A blocked task is checked more often, because a drain may be waiting for it.
 const BLOCKED_INTERVAL_MAX: Duration = Duration::from_secs(10);

@@ -19,6 +19,8 @@ use crate::handle::NodeHandle;
 pub(crate) const EXEC_GRACE: Duration = Duration::from_secs(10);
 /// How long a freeze that is overdue still waits, so that `exec` commands can be ended.
 const URGENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between inspections of a blocked task. A judgment: each one reads `/proc` for all its
+/// processes, and the pause delays the migration but not the task.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The wait of one migration or checkpoint for a moment without blockers.

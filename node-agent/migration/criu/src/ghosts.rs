@@ -17,6 +17,8 @@ use crate::image_file::{ImageFile, ImagePatchError, MAGIC_BYTES, images_named};
 use crate::messages::{FileEntry, FileOwner, GhostFile, Remap, Time, remap_kind};
 use crate::wire::{self, MalformedMessage};
 
+/// How much of a ghost image is read. Its first entry, which has only the file's attributes, is far
+/// smaller.
 const HEADER_BYTES_MAX: u64 = 4096;
 
 /// A deleted file in CRIU's images, with what CRIU would have set on it. The IDs are those inside

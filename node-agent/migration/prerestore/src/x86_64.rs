@@ -75,6 +75,7 @@ pub(crate) const STUB_SIGNALS: [i32; 2] = [libc::SIGTRAP, libc::SIGSEGV];
 const NT_PRSTATUS: usize = 1;
 const NT_PRFPREG: usize = 2;
 const NT_X86_XSTATE: usize = 0x202;
+/// The XSAVE area has about 11 KiB with AMX, its largest component.
 const XSAVE_BYTES_MAX: usize = 16 << 10;
 const USER_CS: u64 = 0x33;
 const USER_SS: u64 = 0x2b;

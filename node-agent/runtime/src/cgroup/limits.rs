@@ -37,6 +37,8 @@ const PERIOD_MAX_US: u64 = 1_000_000;
 
 /// How long the kernel gets to free a cgroup's memory before its limit is lowered.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(3);
+/// A judgment: each attempt makes the kernel reclaim, and the limit stays raised until one
+/// succeeds.
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The CPU scheduling class of a container relative to its sibling cgroups.

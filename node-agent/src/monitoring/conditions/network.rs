@@ -15,6 +15,8 @@ use crate::rpc::ask_silence;
 const PEERS_MAX: usize = 3;
 /// Stands for the outside if the node has no peers (RFC 5737). No probe leaves the machine.
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 77);
+/// The resolver is on this machine, so it answers at once or not at all. The rest is a margin for a
+/// busy node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One peer that answers shows that the fault isn't on this node.

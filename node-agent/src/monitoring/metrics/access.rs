@@ -22,9 +22,12 @@ use crate::machine::Machine;
 
 /// How long a credential is accepted without asking again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How long each scheduler gets to answer. Five of them in turn fit into Prometheus' default
+/// timeout of ten seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The least time between two checks of unknown tokens.
 const STRANGER_DELAY: Duration = Duration::from_millis(100);
+/// Bounds the cache of accepted credentials. A judgment: far more than the scrapers of a cluster.
 const ACCEPTED_MAX: usize = 64;
 
 pub(super) struct Access {

@@ -15,6 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{CHECK_INTERVAL, FloatingIps, REPAIR_INTERVAL};
 use crate::files::{read_json, write_json};
 
+/// How long the hook may run, and when its first `acquire` is repeated. A judgment: a cloud's API
+/// may be slow, but a stuck call holds up the other addresses.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an address stays acquired after its task has left. The node forwards meanwhile, so that
 /// a route isn't withdrawn before the next node has announced its own.

@@ -27,6 +27,8 @@ use super::registry::with_hint;
 use crate::machine::{Machine, blocking};
 use crate::rpc::remote_error;
 
+/// A judgment, near Docker's default of 3: it hides a registry's latency, and more would only share
+/// the same link and disk.
 const MAX_PARALLEL_LAYERS: usize = 4;
 /// Maximum number of a layer's chunks buffered between the download and the disk.
 const MAX_BUFFERED_CHUNKS: usize = 16;

@@ -12,6 +12,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use super::progress::ProgressTracker;
 use crate::machine::Machine;
 
+/// A judgment, near Docker's default of 5: it hides a registry's latency, and more would only share
+/// the same link.
 const MAX_PARALLEL_UPLOADS: usize = 4;
 
 /// This node can't connect to a registry. Another node may be able to.

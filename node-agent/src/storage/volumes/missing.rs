@@ -8,6 +8,7 @@ use dray_model::assignment::ReplicationOutcome;
 use super::VolumeService;
 use crate::instance::local_volume;
 
+/// A judgment: it trades the work of an idle node for how soon a missing volume is reported.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until the agent exits.

@@ -11,6 +11,7 @@ use super::report::{Blocker, ProcessCondition};
 
 /// How long a container stays frozen for its AIO requests.
 const AIO_TIMEOUT: Duration = Duration::from_secs(2);
+/// Short, because the task is frozen meanwhile. A judgment: about one request to an SSD.
 const AIO_POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The size limit for a linkable `O_TMPFILE`, which the target copies during the freeze.
 const TMPFILE_BYTES_MAX: u64 = 256 << 20;

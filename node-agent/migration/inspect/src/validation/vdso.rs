@@ -23,6 +23,7 @@ use super::{ImageValidationError, require};
 /// The flag of a [`PageRun`] whose pages are in the `pages` image.
 const IS_PRESENT: u32 = 4;
 
+/// Bounds what is read of an untrusted image. The vDSO of x86-64 has two pages.
 const VDSO_BYTES_MAX: u64 = 64 << 10;
 const JUMP_BYTES: usize = 16;
 

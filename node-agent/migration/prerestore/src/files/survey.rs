@@ -92,6 +92,7 @@ impl<'a> Survey<'a> {
     }
 
     fn add(&mut self, process: &'a Process) -> Result<()> {
+        // Bounds the copy of a descriptor table to 32 MiB, at eight bytes per entry.
         const TABLE_SIZE_MAX: usize = 1 << 22;
 
         let raw = process.file_table()?;

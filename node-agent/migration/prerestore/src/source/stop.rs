@@ -21,6 +21,8 @@ use nix::fcntl::Flock;
 use crate::error::{Result, Unsupported, require};
 use crate::x86_64::Registers;
 
+/// The pause between checks for stopped threads, which adds to the freeze time. A judgment: less
+/// would gain little, as a sleep has 50 µs of timer slack by default.
 const POLL_INTERVAL: Duration = Duration::from_micros(30);
 /// How long threads get to leave a vDSO that will be replaced. One that spins on the clock needs
 /// several tries.

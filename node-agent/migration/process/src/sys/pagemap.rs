@@ -52,6 +52,7 @@ pub fn for_each_entry(
     span: Span,
     mut each: impl FnMut(u64, u64),
 ) -> io::Result<()> {
+    // A buffer of 64 KiB, which covers 32 MiB of address space.
     const ENTRIES_PER_READ: usize = 8192;
 
     let mut entries = Vec::new();
