@@ -43,6 +43,7 @@ mod tasks;
 mod trust;
 mod usage;
 mod users;
+mod volume_import;
 mod volumes;
 mod watch;
 mod workloads;

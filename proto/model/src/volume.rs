@@ -104,7 +104,8 @@ impl VolumeDir {
         self.with_suffix(&format!("c-{entry}"))
     }
 
-    /// The directory of an imported volume. `number` must be different for each import.
+    /// The directory of an imported volume. `number` identifies the import's request, so all
+    /// attempts of one request have the same.
     #[must_use]
     pub fn for_import(&self, number: u64) -> VolumeDir {
         self.with_suffix(&format!("i-{number}"))
@@ -136,6 +137,11 @@ impl VolumeDir {
     /// Whether the directory was created by an import, and the volume has not moved since.
     pub fn is_imported(&self) -> bool {
         self.0.contains("@i-")
+    }
+
+    /// Whether the directory was created by the import with this number.
+    pub fn is_from_import(&self, number: u64) -> bool {
+        *self == self.for_import(number)
     }
 
     pub fn as_str(&self) -> &str {

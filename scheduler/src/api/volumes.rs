@@ -4,28 +4,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use bytes::Bytes;
 use dray_model::volume::VolumeBase;
 use dray_model::volume::VolumeReplica;
-use dray_model::{NodeName, TaskId, Volume, VolumeDir, VolumeId};
+use dray_model::{NodeName, TaskId, Volume, VolumeId};
 use dray_proto::rpc::Streaming;
-use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::{internal, v1 as wire};
-use dray_scheduler_core::apply::check_namespace;
-use dray_scheduler_core::command::ImportedVolume;
+use dray_scheduler_core::hash::digest;
 use dray_scheduler_core::volume_replication::VolumeGroup;
 use dray_scheduler_core::{Change, Op, Refusal, State};
 use futures::StreamExt;
 use futures::future::join_all;
 use imbl::OrdMap;
-use internal::store_volume_request::Message as RequestMessage;
 use tonic::{Request, Response, Status};
 use wire::import_volume_request::Message;
 use wire::volume_service_server::VolumeService;
 
-use super::error::{invalid, missing, no_node, parse_field, refusal_status, relayed};
+use super::error::{invalid, missing, parse_field, refusal_status, relayed};
 use super::kind::{Field, Kind, View, created, if_match, reads, text};
-use super::stream::{ResponseStream, forward_until_error, relay};
+use super::stream::{ResponseStream, relay};
+use super::volume_import::{Import, parse_selection};
 use super::{Api, WriteOptions};
 use crate::cluster::{RpcResult, try_call};
 
@@ -119,56 +118,13 @@ impl VolumeService for Api {
             return Err(missing("start"));
         };
 
-        let (task, id) = parse_selection(&name)?;
+        let (task, id) = parse_selection(&name, "name")?;
         self.authorize(&[format!("volume/{name}")], "").await?;
-        let state = self.snapshot().await?;
-        let target = import_target(&state, &task);
-        let created_ms = state.clock_ms();
-        check_namespace(&state, task.namespace()).map_err(refusal_status)?;
-        drop(state);
+        let number = digest(self.cluster.new_request_id().as_bytes());
+        let import = Import::plan(&self.snapshot().await?, task, id, number)?;
 
-        let (node, address, max_bytes) = target
-            .ok_or_else(|| no_node("no node is ready to import the volume; start a node agent"))?;
-
-        // Use the wall clock as a unique number: other imports, also on other schedulers, may start
-        // before the Raft log advances.
-        let since = dray_host::clock::unix_time();
-        let number = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
-        let name = id.map(|id| id.name).unwrap_or_default();
-        let start = internal::StoreVolumeStart {
-            task: task.to_string(),
-            name,
-            max_bytes,
-            created_ms,
-            number,
-        };
-
-        let (messages, broken) =
-            forward_until_error(RequestMessage::Start(start), file.map(to_store_message), |_| {
-                Ok(())
-            });
-        let messages =
-            messages.map(|message| internal::StoreVolumeRequest { message: Some(message) });
-        let response = self.agents.stream_client(&node, address)?.import_volume(messages).await;
-        let stored = broken.finish(response, &node)?.volumes;
-        let volumes = stored.iter().map(imported).collect::<Result<Vec<_>, _>>()?;
-        let dirs: Vec<VolumeDir> = volumes.iter().map(|volume| volume.dir.clone()).collect();
-
-        let written = self
-            .write(Op::ImportVolume { node: node.clone(), volumes }, WriteOptions::default())
-            .await;
-        let reason = written.as_ref().err().and_then(Reason::of);
-        if matches!(reason, Some(Reason::QuotaExceeded | Reason::NotFound | Reason::BeingDeleted)) {
-            // If this fails too, the node reports the volumes as unknown ones.
-            let _ = self
-                .write(Op::DiscardImport { node, dirs: dirs.clone() }, WriteOptions::default())
-                .await;
-        }
-
-        let (state, _) = written?;
-        let imported =
-            state.volumes().all_of_slot(&task).filter(|volume| dirs.contains(&volume.dir));
-        let items = imported.filter_map(|volume| self.find(&state, &volume.id)).collect();
+        let chunks = file.map(to_chunk);
+        let items = self.import(import, chunks, WriteOptions::default()).await?;
         Ok(Response::new(wire::ImportVolumeResponse { items }))
     }
 }
@@ -180,7 +136,7 @@ impl Api {
         name: &str,
         is_audited: bool,
     ) -> Result<ResponseStream<wire::Chunk>, Status> {
-        let (task, id) = parse_selection(name)?;
+        let (task, id) = parse_selection(name, "name")?;
         self.authorize(&[format!("volume/{name}")], "").await?;
         let found = self.read(|state| locate_volumes(state, &task, id.as_ref())).await?;
         let (node, address, volumes) = found.map_err(refusal_status)?;
@@ -227,28 +183,9 @@ fn dirs_by_node(
     dirs
 }
 
-/// Parses `TASK` (all volumes of the task) or `TASK/NAME` (one volume).
-fn parse_selection(name: &str) -> Result<(TaskId, Option<VolumeId>), Status> {
-    if !name.contains('/') {
-        return Ok((parse_field(name, "name")?, None));
-    }
-    let id: VolumeId = parse_field(name, "name")?;
-    Ok((id.task.clone(), Some(id)))
-}
-
-fn imported(stored: &internal::StoredVolume) -> Result<ImportedVolume, Status> {
-    let id = parse_field(&stored.name, "volumes.name")?;
-    let dir = parse_field(&stored.dir, "volumes.dir")?;
-    Ok(ImportedVolume { id, dir, size_bytes: stored.size_bytes })
-}
-
-/// Converts a chunk of a client's volume upload to the message sent to the node agent that stores
-/// the volume.
-fn to_store_message(
-    message: Result<wire::ImportVolumeRequest, Status>,
-) -> Result<RequestMessage, Status> {
+fn to_chunk(message: Result<wire::ImportVolumeRequest, Status>) -> Result<Bytes, Status> {
     match message?.message {
-        Some(Message::Chunk(chunk)) => Ok(RequestMessage::Chunk(chunk)),
+        Some(Message::Chunk(chunk)) => Ok(chunk),
         Some(Message::Start(_)) | None => Err(invalid("chunk", "is required")),
     }
 }
@@ -271,26 +208,6 @@ fn locate_volumes(
     let lost = || Refusal::VolumeNodeLost { id: id.clone(), node: node.clone() };
     let node = state.node(node).filter(|node| node.is_ready()).ok_or_else(lost)?;
     Ok((node.name.clone(), node.info.peer_address, volumes))
-}
-
-/// Chooses the node for an imported volume: the node with the same task's other volumes, otherwise
-/// the schedulable node with the most free disk space. Also returns its agent's address, and how
-/// many bytes it may import.
-fn import_target(state: &State, slot: &TaskId) -> Option<(NodeName, SocketAddr, u64)> {
-    let others: Vec<&NodeName> = state.volumes().of_slot(slot).map(|other| &other.node).collect();
-    let best = state.ready_nodes().max_by_key(|node| {
-        (others.contains(&&node.name), node.is_schedulable(), state.free(node).disk_bytes)
-    })?;
-
-    // A sparse volume, which reserves less than its size, can be restored even if no node could
-    // reserve the full size.
-    let sparse = state
-        .volumes()
-        .all_of_slot(slot)
-        .filter(|volume| volume.reserved_bytes < volume.size_bytes);
-    let max_bytes =
-        sparse.map(|volume| volume.size_bytes).fold(state.free(best).disk_bytes, u64::max);
-    Some((best.name.clone(), best.info.peer_address, max_bytes))
 }
 
 impl Kind for wire::Volume {

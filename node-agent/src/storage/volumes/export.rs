@@ -17,13 +17,14 @@ use dray_proto::internal::{
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::Chunk;
 use dray_volume::{BlockReceiver, is_volume, sync_parent};
+use parking_lot::Mutex;
 use tokio_stream::StreamExt as _;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::Status;
 
 use super::snapshot::{Snapshotter, read_array, read_snapshot};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
-use crate::instance::{LocalVolume, local_volume};
+use crate::instance::{LocalVolume, local_volume, stored_volumes};
 use crate::machine::Machine;
 use crate::machine::volume_links::unshared;
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
@@ -35,6 +36,10 @@ const MAGIC: [u8; 16] = *b"dray volumes v1\n";
 /// client uses the same timeout.
 const TRANSFER_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Held while an import creates its directories or completes its volumes, because two attempts of
+/// one request may run at once.
+static IMPORT_LOCK: Mutex<()> = Mutex::new(());
 
 /// Streams a point-in-time archive of volumes. `dirs` maps each name in the archive to its volume
 /// directory.
@@ -111,26 +116,92 @@ fn store(
 ) -> Result<Vec<StoredVolume>> {
     ensure!(!stream.fill_buf()?.is_empty(), "the volume archive is empty");
     let ids = read_ids(stream, start)?;
-    let dir = |id| VolumeDir::new(id, start.created_ms, Epoch(0)).for_import(start.number);
-    let locals: Vec<LocalVolume> = ids.iter().map(|id| local_volume(machine, &dir(id))).collect();
-    ensure!(
-        !locals.iter().any(LocalVolume::exists),
-        "the volumes of this import already exist on this node"
-    );
+    let locals = create_dirs(machine, start, &ids)?;
 
-    let sizes = unpack(machine, &locals, start.max_bytes, stream);
-    if sizes.is_err() {
+    let kept = unpack(machine, &locals, start.max_bytes, stream)
+        .and_then(|()| keep_one_attempt(machine, start.number, &ids, &locals));
+    if kept.is_err() {
         for local in &locals {
             local.remove()?;
         }
     }
 
-    let stored = |(id, size_bytes): (_, u64)| StoredVolume {
-        dir: dir(id).to_string(),
-        name: id.to_string(),
-        size_bytes,
-    };
-    Ok(ids.iter().zip(sizes?).map(stored).collect())
+    kept
+}
+
+/// Creates directories that no other attempt uses, even one from the same millisecond.
+fn create_dirs(
+    machine: &Machine,
+    start: &StoreVolumeStart,
+    ids: &[VolumeId],
+) -> Result<Vec<LocalVolume>> {
+    let _lock = IMPORT_LOCK.lock();
+    let mut created_ms = start.created_ms;
+    loop {
+        let dir = |id| VolumeDir::new(id, created_ms, Epoch(0)).for_import(start.number);
+        let locals: Vec<_> = ids.iter().map(|id| local_volume(machine, &dir(id))).collect();
+        if !locals.iter().any(|local| local.exists() || local.mount_point().exists()) {
+            for local in &locals {
+                local.clear()?;
+            }
+            return Ok(locals);
+        }
+
+        created_ms = created_ms.wrapping_add(1);
+    }
+}
+
+/// Completes the unpacked volumes, and returns them. If another attempt of the same request has
+/// got here first, returns that attempt's volumes instead: its scheduler may have died before it
+/// could record them.
+fn keep_one_attempt(
+    machine: &Machine,
+    number: u64,
+    ids: &[VolumeId],
+    locals: &[LocalVolume],
+) -> Result<Vec<StoredVolume>> {
+    let _lock = IMPORT_LOCK.lock();
+    if find_imported(machine, number, ids)?.is_empty() {
+        for local in locals {
+            fs::rename(local.incoming_image(), local.image())
+                .context("failed to rename the volume image")?;
+        }
+        for local in locals {
+            sync_parent(&local.image())?;
+        }
+    } else {
+        for local in locals {
+            local.remove()?;
+        }
+    }
+
+    let stored = find_imported(machine, number, ids)?;
+    ensure!(
+        stored.len() == ids.len(),
+        "an earlier attempt has left only some of the volumes; repeat with a new request ID"
+    );
+
+    Ok(stored)
+}
+
+/// Returns those of the volumes `ids` that the import with this number has completed.
+fn find_imported(machine: &Machine, number: u64, ids: &[VolumeId]) -> Result<Vec<StoredVolume>> {
+    let mut images = stored_volumes(machine)?;
+    images.retain(|dir, _| dir.is_from_import(number));
+
+    let mut found = Vec::new();
+    for id in ids {
+        let first_id = Some(VolumeId { task: id.task.clone(), name: id.base_name().to_owned() });
+        if let Some((dir, image)) = images.iter().find(|(dir, _)| dir.first_id() == first_id) {
+            found.push(StoredVolume {
+                name: id.to_string(),
+                dir: dir.to_string(),
+                size_bytes: image.len(),
+            });
+        }
+    }
+
+    Ok(found)
 }
 
 /// Reads a volume archive's header, and returns the volume IDs that its volumes get when imported.
@@ -164,17 +235,16 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
     Ok(ids)
 }
 
-/// Writes the volume snapshot in an uploaded archive to new disk images, one per volume, and
-/// returns their sizes.
+/// Writes the volume snapshot in an uploaded archive to the volumes' incoming images, and syncs and
+/// checks all of them.
 fn unpack(
     machine: &Machine,
     locals: &[LocalVolume],
     max_bytes: u64,
     stream: &mut impl BufRead,
-) -> Result<Vec<u64>> {
+) -> Result<()> {
     let mut targets = Vec::new();
     for local in locals {
-        local.clear()?;
         targets.push(BlockReceiver::open(&local.incoming_image(), max_bytes)?);
     }
 
@@ -182,19 +252,13 @@ fn unpack(
     read_snapshot(&mut machine.limits.reserve.guard(&mut *stream), locals.len(), apply)?;
     ensure!(stream.fill_buf()?.is_empty(), "unexpected data after the end of the archive");
 
-    locals.iter().zip(targets).map(|(local, target)| install_image(local, target)).collect()
-}
+    for (local, mut target) in locals.iter().zip(targets) {
+        target.finish()?;
+        ensure!(
+            is_volume(&local.incoming_image())?,
+            "the archive does not contain a valid volume filesystem"
+        );
+    }
 
-/// Makes a completely received image the volume's, and returns its size in bytes.
-fn install_image(local: &LocalVolume, mut target: BlockReceiver) -> Result<u64> {
-    target.finish()?;
-    ensure!(
-        is_volume(&local.incoming_image())?,
-        "the archive does not contain a valid volume filesystem"
-    );
-
-    fs::rename(local.incoming_image(), local.image())
-        .context("failed to rename the volume image")?;
-    sync_parent(&local.image())?;
-    Ok(fs::metadata(local.image())?.len())
+    Ok(())
 }

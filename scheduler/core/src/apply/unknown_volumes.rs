@@ -4,13 +4,13 @@
 //! They are recorded as detached volumes, such as `db-0/data.1`. No task uses one until a user
 //! attaches it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, Volume, VolumeDir};
 
-use super::volumes::free_number;
+use super::volumes::{free_number, known_dirs};
 use crate::command::Op;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
@@ -87,15 +87,6 @@ fn unknown(
     unknown.take(capacity).map(|(dir, stored)| (dir.clone(), *stored)).collect()
 }
 
-/// All volume directories that the replicated state expects on a node: volumes, replicas, bases,
-/// and those pending removal.
-fn known_dirs(state: &State, node: &NodeName) -> BTreeSet<VolumeDir> {
-    let volumes = state.volumes();
-    let own = volumes.on_node(node).map(|volume| &volume.dir);
-    let copies = volumes.records().values().filter_map(|volume| volume.copy_on(node));
-    own.chain(copies).chain(volumes.discarded_on(node)).cloned().collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,6 +133,29 @@ mod tests {
         ] {
             assert!(events.contains(expected), "{events}");
         }
+    }
+
+    #[test]
+    fn import_completes_found_volumes_and_revives_no_deleted_one() {
+        let mut state = cluster(1);
+        let node = "node-1".parse::<NodeName>().unwrap();
+        let volumes = ["data", "wal"].map(|name| crate::command::ImportedVolume {
+            id: format!("db-0/{name}").parse().unwrap(),
+            dir: format!("db-0.{name}.1@i-7").parse().unwrap(),
+            size_bytes: 1,
+        });
+        let found = [(volumes[0].dir.clone(), STORED)].into();
+        run(&mut state, Op::RecordVolumes { node: node.clone(), volumes: found }).unwrap();
+
+        let import = Op::ImportVolume { node, volumes: volumes.into() };
+        for _ in 0..2 {
+            run(&mut state, import.clone()).unwrap();
+            let names: Vec<_> = state.volumes().records().keys().map(ToString::to_string).collect();
+            assert_eq!(names, ["db-0/data.1", "db-0/wal.1"]);
+        }
+
+        run(&mut state, Op::DeleteVolume { id: "db-0/wal.1".parse().unwrap() }).unwrap();
+        assert!(matches!(run(&mut state, import), Err(crate::Refusal::Stale { .. })));
     }
 
     #[test]

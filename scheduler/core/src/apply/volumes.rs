@@ -16,9 +16,9 @@ use dray_model::volume::PROJECT_LABEL;
 use dray_model::{Task, TaskPhase, Volume, VolumeDir, VolumeId};
 
 use super::namespaces::check_within;
-use super::volume_bases;
 use super::volume_expansion::expanded;
 use super::volume_replicas::{existing_group, open_for_writing, release_replicas};
+use super::{stale, volume_bases};
 use crate::command::ImportedVolume;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
@@ -211,13 +211,23 @@ pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
 /// `data.1`) until a user attaches them.
 pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVolume]) -> OpResult {
     state.require_node(node)?;
-    let is_new = |one: &&ImportedVolume| {
-        state.volumes().records().values().all(|known| known.dir != one.dir)
-    };
-
-    // A scheduler that got no response may have retried the import.
-    let Some(first) = imported.first().filter(is_new) else { return Ok(Reply::Done) };
+    let Some(first) = imported.first() else { return Ok(Reply::Done) };
     let slot = &first.id.task;
+
+    // The node may have returned the directories of an earlier attempt of the same request. They
+    // may also be recorded as found volumes, if its agent has reconnected since it stored them.
+    let recorded_as = |one: &ImportedVolume| {
+        state.volumes().records().values().find(|known| known.dir == one.dir)
+    };
+    let recorded = imported.iter().find_map(recorded_as);
+    let recorded_number = recorded.and_then(|known| known.id.number()?.parse::<u32>().ok());
+    let new: Vec<_> = imported.iter().filter(|one| recorded_as(one).is_none()).collect();
+
+    let taken = known_dirs(state, node);
+    if new.iter().any(|one| taken.contains(&one.dir)) {
+        return Err(stale("the imported volumes haven't been deleted or moved".into()));
+    }
+
     let fits = state.volumes().of_slot(slot).all(|other| other.node == *node);
     let has_task = state.task(slot).is_some_and(|task| task.node.is_some());
 
@@ -227,9 +237,15 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
         }
         None => state.volume(&one.id).is_none() && fits && !has_task,
     };
-    let number = (!imported.iter().all(is_free)).then(|| free_number(state, slot));
+    let is_vacant =
+        |number: &u32| new.iter().all(|one| state.volume(&one.id.detached(*number)).is_none());
+    let number = if imported.iter().all(is_free) && new.len() == imported.len() {
+        None
+    } else {
+        Some(recorded_number.filter(is_vacant).unwrap_or_else(|| free_number(state, slot)))
+    };
 
-    for ImportedVolume { id, dir, size_bytes } in imported {
+    for ImportedVolume { id, dir, size_bytes } in new {
         let id = number.map_or_else(|| id.clone(), |number| id.detached(number));
         state.info(&id, "Imported", format!("volume imported on {node}"));
         let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
@@ -237,6 +253,15 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
     }
 
     Ok(Reply::Done)
+}
+
+/// All volume directories that the replicated state expects on a node: volumes, replicas, bases,
+/// and those pending removal.
+pub(super) fn known_dirs(state: &State, node: &NodeName) -> BTreeSet<VolumeDir> {
+    let volumes = state.volumes();
+    let own = volumes.on_node(node).map(|volume| &volume.dir);
+    let copies = volumes.records().values().filter_map(|volume| volume.copy_on(node));
+    own.chain(copies).chain(volumes.discarded_on(node)).cloned().collect()
 }
 
 /// Discards the directories of a refused import, except any that have become volumes after all.
