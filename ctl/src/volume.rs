@@ -1,4 +1,4 @@
-//! Lists, attaches and moves volumes, for `volume` and for Compose projects.
+//! Attaches and moves volumes, for `volume` and for Compose projects.
 
 use anyhow::{Context, ensure};
 use dray_api::Object as _;
@@ -86,9 +86,4 @@ async fn wait_until_moved(client: &Client, name: &str, node: &str) -> anyhow::Re
 
         volumes.changed().await?;
     }
-}
-
-/// Lists all volumes in the cluster.
-pub(crate) async fn list(client: &Client) -> anyhow::Result<Vec<Volume>> {
-    Ok(client.list(&Selection::default()).await?)
 }

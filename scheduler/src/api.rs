@@ -43,12 +43,14 @@ mod tasks;
 mod trust;
 mod usage;
 mod users;
+mod volume_backups;
 mod volume_import;
 mod volumes;
 mod watch;
 mod workloads;
 mod write;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,6 +66,7 @@ use pulls::PullTurns;
 use tonic::Status;
 use tonic::service::RoutesBuilder;
 use tonic::service::interceptor::InterceptedService;
+use volume_backups::Repositories;
 use write::WriteOptions;
 
 use crate::access::audit::AuditLog;
@@ -87,17 +90,20 @@ pub struct Api {
     transfers: ProgressTracker,
     audit: AuditLog,
     pull_turns: PullTurns,
+    repositories: Arc<Repositories>,
     /// The user whose request is being served. `None` in the scheduler's own work, and for nodes.
     caller: Option<Arc<Caller>>,
 }
 
 impl Api {
-    /// Creates the API for a cluster. `credentials` authenticate calls to node agents.
+    /// Creates the API for a cluster. `credentials` authenticate calls to node agents, and
+    /// `backup_dirs` may contain backup repositories.
     pub fn new(
         cluster: Cluster,
         credentials: Credentials,
         transfers: ProgressTracker,
         audit: AuditLog,
+        backup_dirs: Vec<PathBuf>,
     ) -> Api {
         Api {
             cluster,
@@ -105,6 +111,7 @@ impl Api {
             transfers,
             audit,
             pull_turns: PullTurns::default(),
+            repositories: Arc::new(Repositories::new(backup_dirs)),
             caller: None,
         }
     }

@@ -68,7 +68,13 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let agents = AgentChannels::new(credentials.clone());
     let audit =
         AuditLog::start(&config.data_dir).context("failed to start the audit log's thread")?;
-    let api = Api::new(cluster.clone(), credentials.clone(), transfers.clone(), audit.clone());
+    let api = Api::new(
+        cluster.clone(),
+        credentials.clone(),
+        transfers.clone(),
+        audit.clone(),
+        config.backup_dirs.clone(),
+    );
     let pull = api.clone().puller();
 
     let services = Services {
@@ -106,8 +112,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         .run(),
     );
 
-    background
-        .spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
+    background.spawn(Backups { cluster: cluster.clone(), api }.run());
     background.spawn(IngressController { cluster: cluster.clone(), agents: agents.clone() }.run());
     background.spawn(state_backup::run(
         cluster.clone(),

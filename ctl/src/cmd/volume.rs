@@ -65,7 +65,7 @@ Examples:
   clusterctl volume export db-0 -o db.volumes
 
 The file contains a crash-consistent snapshot of each filesystem. It is not encrypted; for encrypted
-backups, use `clusterctl volume backup`.";
+backups, apply a BackupSchedule (see docs/data.md).";
 
 const IMPORT_EXAMPLES: &str = "\
 Examples:
@@ -140,9 +140,12 @@ enum Command {
         #[arg(short = 'i', long = "input", value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Back up volumes to an encrypted restic repository without stopping their tasks
+    /// Take the backups of a backup schedule now, without stopping any task
     #[command(after_help = backup::BACKUP_EXAMPLES)]
     Backup(backup::BackupArgs),
+    /// List the backups in a backup schedule's repository
+    #[command(after_help = backup::LIST_EXAMPLES)]
+    ListBackups(backup::ListArgs),
     /// Restore volumes from a backup
     #[command(after_help = backup::RESTORE_EXAMPLES)]
     Restore(backup::RestoreArgs),
@@ -168,8 +171,9 @@ pub(crate) async fn run(
         Command::Import { name, file } => {
             file::import(client, name, unless_dash(file.as_deref()), namespace, out).await?
         }
-        Command::Backup(args) => return backup::backup(args, client, namespace, out).await,
-        Command::Restore(args) => backup::restore(args, client, namespace, out).await?,
+        Command::Backup(args) => return backup::backup(args, client, out).await,
+        Command::ListBackups(args) => backup::list(args, client, out).await?,
+        Command::Restore(args) => return backup::restore(args, client, namespace, out).await,
     }
 
     Ok(ExitCode::SUCCESS)

@@ -68,10 +68,11 @@ impl ApiObject for wire::BackupSchedule {
 
         let row = |one: &wire::TaskBackup| {
             let taken = timestamp_with_age(one.last_success_at.ms(), now_ms);
-            vec![one.task.clone(), taken, if_known(one.size_bytes, bytes), one.error.clone()]
+            let size = if_known(one.size_bytes, bytes);
+            vec![one.task.clone(), taken, size, if_known(one.read_bytes, bytes), one.error.clone()]
         };
-        let table =
-            plain(&["TASK", "LAST BACKUP", "SIZE", "ERROR"], tasks(self).iter().map(row).collect());
+        let heading = ["TASK", "LAST BACKUP", "SIZE", "PROGRESS", "ERROR"];
+        let table = plain(&heading, tasks(self).iter().map(row).collect());
         Ok(if tasks(self).is_empty() { head } else { head + &section("Backups", &table) })
     }
 }

@@ -5,7 +5,7 @@
 pub enum BackupError {
     #[error("repository {name} not found ({cause})")]
     NoRepository { name: String, cause: String },
-    /// The user must change the request, or install something.
+    /// The user must change the schedule or its secret, or install something.
     #[error("{0}")]
     Usage(String),
     #[error("{0}")]

@@ -1,5 +1,4 @@
-//! Stores volumes in a restic repository, for `clusterctl volume backup` and for the schedulers'
-//! backup schedules.
+//! Stores volumes in the restic repository of a backup schedule, and reads them back.
 //!
 //! restic provides encryption, incremental storage, and backends such as local directories and S3.
 
@@ -12,4 +11,6 @@ mod snapshots;
 
 pub use error::BackupError;
 pub use restic::{Repository, Restic, Upload};
-pub use snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, Volumes, select_backup};
+pub use snapshots::{
+    BackupGroup, ResticSnapshot, RetentionPolicy, SelectError, Volumes, select_backup,
+};

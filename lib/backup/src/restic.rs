@@ -26,11 +26,11 @@ const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 const ERROR_BYTES_MAX: u64 = 1 << 20;
 /// Bounds the memory that a parsed list of snapshots takes.
 const JSON_VALUES_MAX: usize = 2 << 20;
-/// Limits a confined restic's memory, which a repository's key file or index could otherwise
+/// Limits restic's memory, which a repository's key file or index could otherwise
 /// exhaust.
 const MEMORY_LIMIT: &str = "--data=4294967296";
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The variables that a confined restic inherits.
+/// The variables that restic inherits.
 const INHERITED: [&str; 6] =
     ["PATH", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE"];
 
@@ -39,8 +39,8 @@ type Result<T> = std::result::Result<T, BackupError>;
 /// A restic repository. Not `Debug`, so that its credentials can't reach a log.
 pub struct Repository {
     location: String,
-    /// The environment of a confined restic.
-    secret: Option<Environment>,
+    /// restic's environment.
+    secret: Environment,
 }
 
 /// A running restic.
@@ -59,11 +59,6 @@ pub struct Upload<'a> {
 }
 
 impl Repository {
-    /// A repository of the user who runs this process. restic inherits the environment.
-    pub fn new(location: &str) -> Repository {
-        Repository { location: location.into(), secret: None }
-    }
-
     /// The repository of a valid backup schedule. restic gets the secret as its environment, has no
     /// cache, and is the first to lose when CPU or memory is short.
     ///
@@ -77,32 +72,24 @@ impl Repository {
         environment::check_directory(location, dirs)?;
         Ok(Repository {
             location: location.into(),
-            secret: Some(environment::from_secret(location, secret)?),
+            secret: environment::from_secret(location, secret)?,
         })
     }
 
-    /// The location without the credentials of a URL such as `rest:https://user:password@host/`.
-    pub fn name(&self) -> String {
-        let Some((scheme, rest)) = self.location.split_once("://") else {
-            return self.location.clone();
-        };
-        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        format!("{scheme}://{}{path}", host.rsplit('@').next().unwrap_or(host))
-    }
-
-    /// Removes stale locks, or creates the repository. Returns whether it did the latter.
+    /// Removes stale locks, or creates the repository.
     ///
     /// # Errors
     /// A missing repository is an error without `may_create`: it may be on a disk that isn't
     /// mounted.
-    pub async fn open(&self, may_create: bool) -> Result<bool> {
+    pub async fn open(&self, may_create: bool) -> Result<()> {
         match self.run(&["unlock"]).await {
-            Ok(_) => Ok(false),
+            Ok(_) => Ok(()),
             Err(BackupError::Failed(why)) => match missing_because(&why) {
-                Some(_) if may_create => self.run(&["init"]).await.map(|_| true),
-                Some(cause) => {
-                    Err(BackupError::NoRepository { name: self.name(), cause: cause.into() })
-                }
+                Some(_) if may_create => self.run(&["init"]).await.map(drop),
+                Some(cause) => Err(BackupError::NoRepository {
+                    name: self.location.clone(),
+                    cause: cause.into(),
+                }),
                 None => Err(BackupError::Failed(why)),
             },
             Err(error) => Err(error),
@@ -136,7 +123,7 @@ impl Repository {
     /// Fails if `setpriv` can't be started. restic's own errors come from [`Upload::commit`] or
     /// [`Upload::abort`].
     pub fn upload<'a>(&self, group: &'a BackupGroup) -> Result<Upload<'a>> {
-        let file = format!("{}.volumes", group.name.replace('/', "_"));
+        let file = file_name(&group.task);
         let tags = group.tags().join(",");
         let arguments =
             ["backup", "--stdin", "--stdin-filename", &file, "--host", HOST, "--tag", &tags];
@@ -149,14 +136,12 @@ impl Repository {
     /// Starts reading a backup, in the format of `volume export`.
     ///
     /// # Errors
-    /// Fails if the backup contains no file, or `setpriv` can't be started. restic's own errors
-    /// come from [`Restic::wait`].
+    /// Fails if `setpriv` can't be started. restic's own errors come from [`Restic::stop`].
     pub fn download(&self, snapshot: &ResticSnapshot) -> Result<(Restic, ChildStdout)> {
-        let file = snapshot
-            .paths
-            .first()
-            .ok_or_else(|| failed("read the backup", "it contains no file"))?;
-        self.read(&["dump", "--no-lock", &snapshot.id, file])
+        // Whoever can write to the repository chooses the task's name, which must not pass for an
+        // option.
+        let path = format!("/{}", file_name(snapshot.task()));
+        self.read(&["dump", "--no-lock", "--", &snapshot.id, &path])
     }
 
     /// Deletes those backups of a group that `keep` doesn't retain.
@@ -194,34 +179,19 @@ impl Repository {
     fn start(&self, arguments: &[&str], stdin: Stdio, stdout: Stdio) -> Result<Restic> {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]);
-        if let Some(secret) = &self.secret {
-            let inherited = INHERITED.iter().filter_map(|key| Some((key, std::env::var_os(key)?)));
-            command.env_clear().envs(inherited).envs(secret).env("GOMAXPROCS", "2");
-            command.args([
-                "prlimit",
-                MEMORY_LIMIT,
-                "nice",
-                "-n",
-                "10",
-                "choom",
-                "-n",
-                "1000",
-                "--",
-                "restic",
-                "--no-cache",
-            ]);
-        } else {
-            command.arg("restic");
-        }
+        command.args(["prlimit", MEMORY_LIMIT, "nice", "-n", "10", "choom", "-n", "1000", "--"]);
+        command.args(["restic", "--no-cache", "--quiet"]).args(arguments);
 
-        // The location may contain a password, and arguments are visible to all users.
-        command.arg("--quiet").args(arguments).env("RESTIC_REPOSITORY", &self.location);
+        let inherited = INHERITED.iter().filter_map(|key| Some((key, std::env::var_os(key)?)));
+        command.env_clear().envs(inherited).envs(&self.secret);
+        command.env("GOMAXPROCS", "2").env("RESTIC_REPOSITORY", &self.location);
+
         command.stdin(stdin).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child =
             command.spawn().map_err(|error| failed("start setpriv, from util-linux", error))?;
         let stderr =
             child.stderr.take().ok_or_else(|| failed("start restic", "it has no stderr"))?;
-        let secret = self.secret.clone().unwrap_or_default();
+        let secret = self.secret.clone();
 
         let errors = tokio::spawn(async move {
             environment::redact(
@@ -234,6 +204,13 @@ impl Repository {
 }
 
 impl Restic {
+    /// Kills restic, and returns its error if it had already failed.
+    pub async fn stop(mut self) -> Option<BackupError> {
+        let _ = self.child.start_kill();
+        let has_exited = self.child.wait().await.is_ok_and(|status| status.code().is_some());
+        if has_exited { self.wait().await.err() } else { None }
+    }
+
     /// Sends restic's output. If nobody waits for that anymore, interrupts restic, so that it
     /// removes its lock.
     async fn finish(mut self, output: ChildStdout, mut result: oneshot::Sender<Result<Vec<u8>>>) {
@@ -252,16 +229,13 @@ impl Restic {
         }
     }
 
-    /// Waits for restic to exit.
-    ///
-    /// # Errors
-    /// Returns its error output if it failed.
-    pub async fn wait(mut self) -> Result<()> {
+    /// Waits for restic to exit, and returns its error output if it failed.
+    async fn wait(mut self) -> Result<()> {
         let status = self.child.wait().await.map_err(|error| failed("wait for restic", error))?;
         match status.code() {
             Some(0) => Ok(()),
             Some(NOT_FOUND) => Err(BackupError::Usage(
-                "restic not found; run `apt install restic`, or see https://restic.net".into(),
+                "restic not found; run `apt install restic` on the schedulers' machines".into(),
             )),
             _ => {
                 let errors = self.errors.await.ok().filter(|errors| !errors.is_empty());
@@ -276,15 +250,15 @@ impl Restic {
 
 impl Upload<'_> {
     /// Stores the backup. Volumes are exported by name, so this checks that the name still means
-    /// the same ones among the `current` volumes.
+    /// the same ones: `current` are the task's volumes now.
     ///
     /// # Errors
-    /// Stores nothing if the volumes were replaced during the backup. Otherwise, fails like
-    /// [`Restic::wait`].
+    /// Stores nothing if the volumes were replaced during the backup. Otherwise, fails with
+    /// restic's error output.
     pub async fn commit(self, current: &Volumes) -> Result<()> {
-        if !self.group.is_unchanged_in(current) {
+        if self.group.volumes != *current {
             let message =
-                format!("the volumes of {} were replaced during the backup", self.group.name);
+                format!("the volumes of {} were replaced during the backup", self.group.task);
             return Err(BackupError::Failed(message));
         }
         drop(self.input);
@@ -293,11 +267,14 @@ impl Upload<'_> {
 
     /// Gives up after `error`, and returns the better explanation: restic's own, if it has stopped
     /// reading.
-    pub async fn abort(mut self, error: String) -> BackupError {
-        let _ = self.restic.child.start_kill();
-        let has_exited = self.restic.child.wait().await.is_ok_and(|status| status.code().is_some());
-        self.restic.wait().await.err().filter(|_| has_exited).unwrap_or(BackupError::Failed(error))
+    pub async fn abort(self, error: String) -> BackupError {
+        self.restic.stop().await.unwrap_or(BackupError::Failed(error))
     }
+}
+
+/// The name of the only file in a backup of `task`.
+fn file_name(task: &str) -> String {
+    format!("{task}.volumes")
 }
 
 /// Returns the cause in restic's error output, if it shows that the repository doesn't exist.
@@ -333,12 +310,14 @@ mod tests {
         let secret = [("RESTIC_PASSWORD".into(), b"hunter2".to_vec())].into();
         let location = format!("{}/repository", dir.path().display());
         let repository = Repository::confined(&location, secret, &[dir.path().into()]).unwrap();
-        assert_eq!(repository.open(true).await, Ok(true));
+        assert!(matches!(repository.open(false).await, Err(BackupError::NoRepository { .. })));
+        repository.open(true).await.unwrap();
 
         let group = BackupGroup {
-            name: "db-0".into(),
+            task: "db-0".into(),
             volumes: [("db-0/data".into(), 1)].into(),
-            owner: None,
+            owner: "c1/hourly".into(),
+            run_ms: Some(5),
         };
 
         let written = async || {
@@ -352,7 +331,12 @@ mod tests {
         assert!(written().await.commit(&[("db-0/data".into(), 2)].into()).await.is_err());
         written().await.commit(&group.volumes).await.unwrap();
 
-        assert_eq!(repository.snapshots().await.unwrap().len(), 1);
+        let snapshots = repository.snapshots().await.unwrap();
+        assert_eq!(snapshots.len(), 1);
+        assert_eq!(group.existing(&snapshots, Duration::ZERO, 0), Some(snapshots[0].time_ms));
+
+        let (_restic, data) = repository.download(&snapshots[0]).unwrap();
+        assert_eq!(read_up_to(data, u64::MAX).await, vec![1; 1 << 20]);
     }
 
     #[test]
@@ -368,18 +352,6 @@ mod tests {
                 "Fatal: unable to open config file: {cause}\nIs there a repository at the following location?"
             );
             assert_eq!(missing_because(&errors).is_some(), is_missing, "{cause}");
-        }
-    }
-
-    #[test]
-    fn strips_credentials_from_repository_url() {
-        for (repo, shown) in [
-            ("rest:https://user:secret@host:8000/a@b/", "rest:https://host:8000/a@b/"),
-            ("rest:https://user:secret@host", "rest:https://host"),
-            ("s3:https://host/dray", "s3:https://host/dray"),
-            ("/mnt/backup", "/mnt/backup"),
-        ] {
-            assert_eq!(Repository::new(repo).name(), shown);
         }
     }
 }

@@ -1,13 +1,10 @@
-//! Backup policy: which volumes are backed up together, whether a backup is due, which backups have
-//! expired, and which one to restore. Everything is derived from the restic repository's snapshot
-//! list.
+//! Backup policy: whether a backup is due, which backups have expired, and which one to restore.
+//! Everything is derived from the restic repository's snapshot list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
-
-use crate::error::BackupError;
 
 const VOLUME_TAG: &str = "volume=";
 const TASK_TAG: &str = "task=";
@@ -15,33 +12,45 @@ const TASK_TAG: &str = "task=";
 /// distinguish them from other volumes of the same name, including in other clusters.
 const LINEAGE_TAG: &str = "made=";
 const OWNER_TAG: &str = "owner=";
+const RUN_TAG: &str = "run=";
+
+/// The start of the last year that RFC 3339 can represent, in Unix milliseconds. Anybody who can
+/// write to a repository chooses the times in it.
+const TIME_MS_MAX: u64 = 253_370_764_800_000;
+/// How many digits of an ID restic shows.
+const SHORT_ID_LEN: usize = 8;
 
 /// The creation times of volumes in Unix milliseconds, by full name.
 pub type Volumes = BTreeMap<String, u64>;
 
-/// Volumes that are backed up together as one restic snapshot: all volumes of a task, or a single
-/// volume that isn't attached to a task, such as `db-0/data.1`.
+/// The volumes of one task, which are backed up together as one restic snapshot.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BackupGroup {
-    /// The name by which these volumes are requested from the cluster: their task's name, or the
-    /// volume's own if it isn't attached to a task.
-    pub name: String,
+    pub task: String,
     pub volumes: Volumes,
-    /// The cluster and the schedule that take these backups, or `None` for a user. Retention sees
-    /// only the owner's.
-    pub owner: Option<String>,
+    /// The cluster and the schedule that take these backups. Retention sees only the owner's.
+    pub owner: String,
+    /// When a user requested the backup that is being taken, if one did.
+    pub run_ms: Option<u64>,
 }
 
 /// A backup, as listed by `restic snapshots --json`.
 #[derive(Debug, Clone, Deserialize)]
 pub struct ResticSnapshot {
     pub id: String,
-    pub short_id: String,
     #[serde(rename = "time", deserialize_with = "unix_ms")]
     pub time_ms: u64,
-    pub paths: Vec<String>,
     #[serde(default)]
     tags: Vec<String>,
+}
+
+/// Why no backup can be selected for a restore.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SelectError {
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    Ambiguous(String),
 }
 
 /// Retention rules for volume backups. A backup is kept if either rule matches, or if no rule is
@@ -59,89 +68,49 @@ impl RetentionPolicy {
 }
 
 impl BackupGroup {
-    /// Groups volumes into the sets that are backed up together, and returns the sets that match
-    /// the given volume or task names. With no names, returns the volumes of all tasks.
-    ///
-    /// # Errors
-    /// Fails if a name is unknown.
-    pub fn select(all: &Volumes, names: &[String]) -> Result<Vec<BackupGroup>, BackupError> {
-        let mut groups: BTreeMap<&str, Volumes> = BTreeMap::new();
-        for (volume, created_ms) in all {
-            let task = volume
-                .split_once('/')
-                .filter(|(_, name)| !name.contains('.'))
-                .map(|(task, _)| task);
-            groups.entry(task.unwrap_or(volume)).or_default().insert(volume.clone(), *created_ms);
-        }
-
-        let groups = groups.into_iter().map(|(name, volumes)| BackupGroup {
-            name: name.into(),
-            volumes,
-            owner: None,
-        });
-
-        let is_wanted = |group: &BackupGroup| match names {
-            [] => !group.name.contains('/'),
-            names => names.iter().any(|name| group.has(name)),
-        };
-        let groups: Vec<_> = groups.filter(is_wanted).collect();
-
-        match names.iter().find(|name| !groups.iter().any(|group| group.has(name))) {
-            Some(name) => Err(BackupError::Usage(format!(
-                "volume {name} not found; run `clusterctl get volumes` to list volumes"
-            ))),
-            None => Ok(groups),
-        }
-    }
-
-    /// Whether the group's name still refers to the same volumes in the cluster's current list,
-    /// `all`.
-    pub(crate) fn is_unchanged_in(&self, all: &Volumes) -> bool {
-        let groups = BackupGroup::select(all, std::slice::from_ref(&self.name));
-        groups.iter().flatten().any(|group| group.volumes == self.volumes)
-    }
-
-    fn has(&self, name: &str) -> bool {
-        self.name == name || self.volumes.contains_key(name)
-    }
-
-    /// Returns the restic tags that identify the backups of these volumes.
+    /// Returns the restic tags of a new backup.
     pub(crate) fn tags(&self) -> Vec<String> {
-        let made: Vec<String> = self.volumes.values().map(u64::to_string).collect();
-        let volumes = self.volumes.keys().map(|volume| tag_for(volume));
-        let task = (!self.name.contains('/')).then(|| tag_for(&self.name));
-        let owner = self.owner.as_ref().map(|owner| format!("{OWNER_TAG}{owner}"));
+        let mut tags = self.common_tags();
+        tags.extend(self.run_ms.map(run_tag));
+        tags
+    }
 
-        volumes
-            .chain(task)
-            .chain(owner)
-            .chain([format!("{LINEAGE_TAG}{}", made.join("+"))])
-            .collect()
+    /// Returns the restic tags that all of the owner's backups of these volumes have.
+    fn common_tags(&self) -> Vec<String> {
+        let made: Vec<String> = self.volumes.values().map(u64::to_string).collect();
+        let mut tags: Vec<String> = self.volumes.keys().map(|volume| tag_for(volume)).collect();
+        tags.push(tag_for(&self.task));
+        tags.push(format!("{OWNER_TAG}{}", self.owner));
+        tags.push(format!("{LINEAGE_TAG}{}", made.join("+")));
+        tags
     }
 
     /// Returns the owner's backups of these volumes, newest first, excluding those of earlier
     /// volumes with the same names.
     fn history<'a>(&self, snapshots: &'a [ResticSnapshot]) -> Vec<&'a ResticSnapshot> {
-        let tags = self.tags();
-        let is_own = |one: &&ResticSnapshot| {
-            one.tag(OWNER_TAG) == self.owner.as_deref()
-                && tags.iter().all(|tag| one.tags.contains(tag))
-        };
+        let tags = self.common_tags();
+        let is_own = |one: &&ResticSnapshot| tags.iter().all(|tag| one.tags.contains(tag));
         let mut own: Vec<_> = snapshots.iter().filter(is_own).collect();
         own.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.time_ms));
         own
     }
 
-    /// Returns the time of the latest backup, unless the next one is due. Ignores backups dated in
-    /// the future by clock skew.
-    pub fn latest_within(
+    /// Returns the time of a backup that makes a new one unnecessary: the one of the requested run,
+    /// or else the latest within `interval`. A backup dated in the future by clock skew is not the
+    /// latest.
+    pub fn existing(
         &self,
         snapshots: &[ResticSnapshot],
         interval: Duration,
         now_ms: u64,
     ) -> Option<u64> {
-        let mut times = self.history(snapshots).into_iter().map(|snapshot| snapshot.time_ms);
-        times.find(|ms| *ms <= now_ms).filter(|ms| Duration::from_millis(now_ms - ms) < interval)
+        let mut history = self.history(snapshots).into_iter();
+        if let Some(tag) = self.run_ms.map(run_tag) {
+            return history.find(|one| one.tags.contains(&tag)).map(|one| one.time_ms);
+        }
+
+        let latest_ms = history.map(|snapshot| snapshot.time_ms).find(|ms| *ms <= now_ms);
+        latest_ms.filter(|ms| Duration::from_millis(now_ms - ms) < interval)
     }
 
     /// Returns the backups that the retention policy allows deleting. The newest is always kept. A
@@ -170,6 +139,17 @@ impl BackupGroup {
 }
 
 impl ResticSnapshot {
+    /// Returns the name of the task that was backed up. Like all tags, it may be forged.
+    pub fn task(&self) -> &str {
+        self.tag(TASK_TAG).unwrap_or_default()
+    }
+
+    /// Returns when the newest of the volumes was created, in Unix milliseconds, or zero.
+    pub fn volumes_created_ms(&self) -> u64 {
+        let times = self.lineage().split('+').filter_map(|ms| ms.parse::<u64>().ok());
+        times.max().unwrap_or_default().min(TIME_MS_MAX)
+    }
+
     /// Returns the names of the volumes in this restic snapshot.
     pub fn volumes(&self) -> Vec<&str> {
         self.tags.iter().filter_map(|tag| tag.strip_prefix(VOLUME_TAG)).collect()
@@ -183,12 +163,10 @@ impl ResticSnapshot {
         self.tag(LINEAGE_TAG).unwrap_or_default()
     }
 
-    /// Formats this restic snapshot's ID, time and volumes for display.
-    pub fn describe(&self) -> String {
-        let created = self.lineage().split('+').filter_map(|ms| ms.parse().ok()).max().map(rfc3339);
-        let volumes = self.volumes().join(", ");
-        let created = created.unwrap_or_default();
-        format!("{} of {}: {volumes} (created {created})", self.short_id, rfc3339(self.time_ms))
+    fn describe(&self) -> String {
+        let id = self.id.get(..SHORT_ID_LEN).unwrap_or(&self.id);
+        let created = rfc3339(self.volumes_created_ms());
+        format!("{id} of {} (volumes created {created})", rfc3339(self.time_ms))
     }
 }
 
@@ -203,7 +181,7 @@ pub fn select_backup<'a>(
     id: Option<&str>,
     snapshots: &'a [ResticSnapshot],
     now_ms: u64,
-) -> Result<&'a ResticSnapshot, BackupError> {
+) -> Result<&'a ResticSnapshot, SelectError> {
     let tag = tag_for(name);
     let mut found: Vec<_> =
         snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
@@ -228,7 +206,7 @@ pub fn select_backup<'a>(
             let known = known.into_iter().take(10).collect::<Vec<_>>().join(", ");
             let hint =
                 if known.is_empty() { known } else { format!("; it has backups of {known}") };
-            Err(BackupError::Usage(format!(
+            Err(SelectError::NotFound(format!(
                 "no backup{id} of {name} found in this repository{hint}"
             )))
         }
@@ -242,9 +220,8 @@ pub fn select_backup<'a>(
                 "volumes have had this name, or a backup is dated in the future"
             };
 
-            Err(BackupError::Usage(format!(
-                "cannot select a backup of {name}: multiple {why}. Use --snapshot to choose \
-                 one of:\n{}",
+            Err(SelectError::Ambiguous(format!(
+                "cannot select a backup of {name}: multiple {why}. Choose one of:\n{}",
                 list.join("\n")
             )))
         }
@@ -255,6 +232,10 @@ fn tag_for(name: &str) -> String {
     format!("{}{name}", if name.contains('/') { VOLUME_TAG } else { TASK_TAG })
 }
 
+fn run_tag(run_ms: u64) -> String {
+    format!("{RUN_TAG}{run_ms}")
+}
+
 fn rfc3339(ms: u64) -> String {
     let time = chrono::DateTime::from_timestamp_millis(ms.cast_signed()).unwrap_or_default();
     time.to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
@@ -263,7 +244,7 @@ fn rfc3339(ms: u64) -> String {
 fn unix_ms<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     let time = chrono::DateTime::parse_from_rfc3339(&String::deserialize(from)?)
         .map_err(serde::de::Error::custom)?;
-    Ok(u64::try_from(time.timestamp_millis()).unwrap_or(0))
+    Ok(u64::try_from(time.timestamp_millis()).unwrap_or(0).min(TIME_MS_MAX))
 }
 
 #[cfg(test)]
@@ -274,17 +255,11 @@ mod tests {
 
     fn group(created_ms: u64) -> BackupGroup {
         let volumes = ["db-0/data", "db-0/wal"].map(|name| (name.into(), created_ms)).into();
-        BackupGroup { name: "db-0".into(), volumes, owner: None }
+        BackupGroup { task: "db-0".into(), volumes, owner: "c1/hourly".into(), run_ms: None }
     }
 
     fn snapshot(id: &str, created_ms: u64, hour: u64) -> ResticSnapshot {
-        ResticSnapshot {
-            id: id.into(),
-            short_id: id.into(),
-            time_ms: hour * HOUR_MS,
-            paths: vec![],
-            tags: group(created_ms).tags(),
-        }
+        ResticSnapshot { id: id.into(), time_ms: hour * HOUR_MS, tags: group(created_ms).tags() }
     }
 
     fn hours(count: u64) -> Duration {
@@ -292,46 +267,22 @@ mod tests {
     }
 
     #[test]
-    fn groups_volumes_by_task() {
-        let all = [
-            "db-0/data",
-            "db-0/data.1",
-            "db-0/wal",
-            "db-0.shop/data",
-            "db-0.shop/data.1",
-            "web-0/files",
-        ];
-        let all = all.map(|name| (name.into(), 1)).into();
+    fn requested_run_takes_exactly_one_backup() {
+        let run = |run_ms| BackupGroup { run_ms: Some(run_ms), ..group(1) };
+        let requested = ResticSnapshot { tags: run(5).tags(), ..snapshot("a", 1, 1) };
+        let snapshots = [requested, snapshot("b", 1, 2)];
+        let existing = |run_ms| run(run_ms).existing(&snapshots, hours(6), 3 * HOUR_MS);
+        assert_eq!([existing(5), existing(6)], [Some(HOUR_MS), None]);
 
-        let select = |names: &[&str]| {
-            let groups = BackupGroup::select(
-                &all,
-                &names.iter().map(|name| (*name).into()).collect::<Vec<_>>(),
-            );
-
-            let groups: Vec<_> = groups
-                .ok()?
-                .iter()
-                .map(|group| format!("{}:{}", group.name, group.volumes.len()))
-                .collect();
-            Some(groups.join(" "))
-        };
-        assert_eq!(select(&[]).unwrap(), "db-0:2 db-0.shop:1 web-0:1");
-        assert_eq!(select(&["db-0/wal", "db-0"]).unwrap(), "db-0:2");
-        assert_eq!(
-            select(&["db-0/data.1", "db-0.shop/data"]).unwrap(),
-            "db-0.shop:1 db-0/data.1:1"
-        );
-
-        assert_eq!(select(&["db-0/data.1", "db-1/data"]), None);
+        let keep = RetentionPolicy { last: Some(1), within: None };
+        assert_eq!(run(6).expired(&snapshots, keep, 3 * HOUR_MS)[0].id, "a");
     }
 
     #[test]
     fn due_time_follows_latest_past_backup() {
         let snapshots = [snapshot("a", 1, 10), snapshot("b", 1, 16), snapshot("future", 1, 900)];
-        let latest = |created_ms, hour| {
-            group(created_ms).latest_within(&snapshots, hours(6), hour * HOUR_MS)
-        };
+        let latest =
+            |created_ms, hour| group(created_ms).existing(&snapshots, hours(6), hour * HOUR_MS);
         assert_eq!(
             [latest(1, 17), latest(1, 22), latest(1, 99), latest(2, 17)],
             [Some(16 * HOUR_MS), None, None, None]
@@ -340,9 +291,8 @@ mod tests {
 
     #[test]
     fn retention_deletes_only_the_owners_backups() {
-        let owners =
-            [None, Some("c1/hourly"), Some("c1/hourly.shop"), Some("c1/daily"), Some("c2/hourly")];
-        let groups = owners.map(|owner| BackupGroup { owner: owner.map(Into::into), ..group(1) });
+        let owners = ["c1/hourly", "c1/hourly.shop", "c1/daily", "c2/hourly"];
+        let groups = owners.map(|owner| BackupGroup { owner: owner.into(), ..group(1) });
         let taken = |group: &BackupGroup| {
             [1, 2].map(|hour| ResticSnapshot { tags: group.tags(), ..snapshot("a", 1, hour) })
         };
@@ -392,14 +342,6 @@ mod tests {
                 .is_empty()
         );
         assert!(select_backup("db-0", None, &snapshots, 10 * HOUR_MS).is_err());
-    }
-
-    #[test]
-    fn detects_replaced_volumes() {
-        assert!(
-            group(1).is_unchanged_in(&group(1).volumes)
-                && !group(1).is_unchanged_in(&group(2).volumes)
-        );
     }
 
     #[test]

@@ -66,21 +66,22 @@ const TABLE: &[(Right, &str)] = &[
     ),
     (
         Right::Cluster(Operator),
-        "PutNamespace DeleteNamespace PutBackupSchedule DeleteBackupSchedule PullImage PushImage \
-         SearchImages TagImage ExportImage ImportImage DeleteImage CommitImage CordonNode \
-         UncordonNode DrainNode TaintNode ConfigureBalancer Rebalance PauseMaintenance \
-         CancelMaintenance",
+        "PutNamespace DeleteNamespace PutBackupSchedule DeleteBackupSchedule RunBackupSchedule \
+         ListVolumeBackups PullImage PushImage SearchImages TagImage ExportImage ImportImage \
+         DeleteImage CommitImage CordonNode UncordonNode DrainNode TaintNode ConfigureBalancer \
+         Rebalance PauseMaintenance CancelMaintenance",
     ),
-    // An imported checkpoint or volume is parsed by CRIU or the kernel as root. A registry's
-    // settings decide where its password is sent.
+    // An imported checkpoint or volume is parsed by CRIU or the kernel as root, and so is a backup,
+    // which anybody with the repository's password can forge. A registry's settings decide where
+    // its password is sent.
     (
         Right::Cluster(Admin),
-        "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode \
-         MarkNodeOff PutIpPool DeleteIpPool BootstrapCluster AddScheduler RemoveScheduler \
-         BackupCluster RestoreCluster RecoverCluster ResumeCluster StartMaintenance \
-         ResumeMaintenance GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken \
-         ExportAuditLog CreateJoinToken ListJoinTokens DeleteJoinToken ApproveNode RevokeNode \
-         GetClusterKey RotateClusterKey",
+        "ImportCheckpoint ImportVolume RestoreVolume LoginRegistry LogoutRegistry LabelNode \
+         DeleteNode MarkNodeOff PutIpPool DeleteIpPool BootstrapCluster AddScheduler \
+         RemoveScheduler BackupCluster RestoreCluster RecoverCluster ResumeCluster \
+         StartMaintenance ResumeMaintenance GetUser ListUsers WatchUsers PutUser DeleteUser \
+         CreateToken DeleteToken ExportAuditLog CreateJoinToken ListJoinTokens DeleteJoinToken \
+         ApproveNode RevokeNode GetClusterKey RotateClusterKey",
     ),
 ];
 

@@ -8,6 +8,9 @@ use crate::Object;
 /// The condition that a workload, task, node or checkpoint is usually awaited for.
 pub const READY: &str = "Ready";
 
+/// The condition of a backup schedule whose requested backups are stored.
+pub const RUN_COMPLETED: &str = "RunCompleted";
+
 /// The reason of a workload's `Ready` condition while all tasks are ready, but haven't been for
 /// long.
 pub const STABILIZING: &str = "Stabilizing";

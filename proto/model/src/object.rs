@@ -7,7 +7,7 @@ pub mod user;
 
 use std::collections::BTreeMap;
 
-use backup::{BackupResult, BackupScheduleSpec};
+use backup::{BackupResult, BackupRun, BackupScheduleSpec};
 use ip_pool::IpPoolSpec;
 use serde::{Deserialize, Serialize};
 use user::{Token, UserSpec};
@@ -37,6 +37,8 @@ pub enum ObjectSpec {
 pub enum StatusEntry {
     /// Keyed by task.
     Backup(BackupResult),
+    /// A backup schedule has at most one.
+    BackupRun(BackupRun),
     /// Keyed by the token's ID.
     Token(Token),
     /// Keyed by host, in the ingress's namespace.
@@ -46,6 +48,10 @@ pub enum StatusEntry {
 impl StatusEntry {
     pub fn as_backup(&self) -> Option<&BackupResult> {
         if let StatusEntry::Backup(result) = self { Some(result) } else { None }
+    }
+
+    pub fn as_backup_run(&self) -> Option<&BackupRun> {
+        if let StatusEntry::BackupRun(run) = self { Some(run) } else { None }
     }
 
     pub fn as_host(&self) -> Option<&HostStatus> {

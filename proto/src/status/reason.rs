@@ -96,6 +96,8 @@ reasons! {
     CheckpointUnusable = "CHECKPOINT_UNUSABLE", FailedPrecondition;
     /// The volume can't be attached, moved, exported or failed over.
     VolumeUnavailable = "VOLUME_UNAVAILABLE", FailedPrecondition;
+    /// A backup schedule's repository can't be read. The message has restic's error.
+    RepositoryUnreadable = "REPOSITORY_UNREADABLE", FailedPrecondition;
     /// No node can connect to the image registry.
     RegistryUnreachable = "REGISTRY_UNREACHABLE", FailedPrecondition;
     /// The image registry or the node refused an operation on an image.

@@ -236,6 +236,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::DeleteSecret { id } => secrets::delete(state, id),
         Op::PutObject(definition) => objects::put(state, definition),
         Op::RecordStatus(update) => objects::record_status(state, update),
+        Op::RunBackupSchedule { key } => objects::run_backup_schedule(state, key),
         Op::DeleteObject { key } => objects::delete(state, key),
         Op::CreateToken(token) => users::create_token(state, token),
         Op::RenewToken { user, id } => users::renew_token(state, user, id),

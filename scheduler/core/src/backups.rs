@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dray_model::event::EventLevel;
-use dray_model::object::backup::{BackupResult, BackupScheduleSpec};
+use dray_model::object::backup::{BackupProgress, BackupResult, BackupRun, BackupScheduleSpec};
 use dray_model::object::{StatusEntry, StoredObject};
 use dray_model::secret::SecretId;
 use dray_model::selector::Labels;
@@ -13,7 +13,11 @@ use crate::command::{Op, StatusUpdate};
 use crate::hash::digest_of;
 use crate::state::State;
 
+/// The key of a schedule's [`BackupRun`] in its status. No task has this name.
+pub(crate) const RUN_KEY: &str = "run";
+
 const READY: &str = "Ready";
+const RUN_COMPLETED: &str = "RunCompleted";
 /// A failed backup is retried after this time, or after its interval if that is shorter.
 const RETRY_MS: u64 = 5 * 60_000;
 /// A backup is overdue once it is late by its interval, but by at least a minute and at most an
@@ -41,18 +45,37 @@ pub struct Backup {
     pub may_create: bool,
     /// The sum of the volumes' sizes.
     pub size_bytes: u64,
+    /// The time of the requested run that still lacks a backup of this task, if there is one.
+    pub run_ms: Option<u64>,
 }
 
 impl Backup {
+    /// How much the running backup has read, as far as the leader has recorded.
+    pub fn read_bytes(&self) -> u64 {
+        let progress = self.last.progress.filter(|progress| progress.inputs == self.inputs);
+        progress.filter(|_| self.is_enabled()).map_or(0, |progress| progress.read_bytes)
+    }
+
+    /// Whether a requested run is waiting for the first attempt of this backup.
+    fn is_requested(&self) -> bool {
+        self.run_ms.is_some_and(|run_ms| run_ms != self.last.attempted_run_ms)
+    }
+
+    /// A suspended schedule makes one attempt for each requested run.
+    fn is_enabled(&self) -> bool {
+        !self.spec.suspended || self.is_requested()
+    }
+
     fn interval_ms(&self) -> u64 {
         u64::try_from(self.spec.interval.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// When to look at the repository next. After a change of the inputs, or of the clock, that is
-    /// at once.
+    /// When to look at the repository next. After a request, or a change of the inputs or of the
+    /// clock, that is at once.
     fn due_ms(&self, now_ms: u64) -> u64 {
         let last = &self.last;
         match last.error {
+            _ if self.is_requested() => 0,
             _ if last.inputs != self.inputs || last.attempt_ms > now_ms => 0,
             Some(_) => last.attempt_ms + self.interval_ms().min(RETRY_MS),
             None => last.success_ms + self.interval_ms(),
@@ -110,35 +133,56 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
         .filter_map(StatusEntry::as_backup)
         .any(|last| last.repository == spec.repository);
 
-    let backup = |(task, volumes): (&TaskId, BTreeMap<String, u64>)| Backup {
-        schedule: definition.key(),
-        spec: spec.clone(),
-        secret: secret.clone(),
-        task: task.clone(),
-        may_create: spec.create_repository && !has_existed,
-        size_bytes: state
-            .volumes()
-            .of_slot(task)
-            .map(|volume| volume.size_bytes)
-            .fold(0, u64::saturating_add),
-        inputs: digest_of(&(common, &volumes)),
-        volumes,
-        last: object
-            .status
-            .get(&task.to_string())
-            .and_then(StatusEntry::as_backup)
-            .cloned()
-            .unwrap_or_default(),
-    };
+    let run = object.status.get(RUN_KEY).and_then(StatusEntry::as_backup_run);
 
-    tasks.into_iter().map(backup).collect()
+    let mut backups = Vec::new();
+    for (task, volumes) in tasks {
+        let last = object.status.get(&task.to_string()).and_then(StatusEntry::as_backup);
+        let last = last.cloned().unwrap_or_default();
+        let run = run.filter(|run| {
+            run.tasks.contains(task)
+                && run.requested_ms != last.stored_run_ms
+                && volumes.values().any(|created_ms| *created_ms <= run.requested_ms)
+        });
+        let sizes = state.volumes().of_slot(task).map(|volume| volume.size_bytes);
+
+        backups.push(Backup {
+            schedule: definition.key(),
+            spec: spec.clone(),
+            secret: secret.clone(),
+            task: task.clone(),
+            may_create: spec.create_repository && !has_existed,
+            size_bytes: sizes.fold(0, u64::saturating_add),
+            inputs: digest_of(&(common, &volumes)),
+            volumes,
+            last,
+            run_ms: run.map(|run| run.requested_ms),
+        });
+    }
+
+    backups
+}
+
+/// Returns a new run of a schedule, or `None` if the schedule selects no task.
+pub(crate) fn plan_run(state: &State, object: &StoredObject) -> Option<BackupRun> {
+    let selected = of_schedule(state, object);
+    if selected.is_empty() {
+        return None;
+    }
+
+    let previous = object.status.get(RUN_KEY).and_then(StatusEntry::as_backup_run);
+    let previous_ms = previous.map_or(0, |run| run.requested_ms);
+    Some(BackupRun {
+        requested_ms: state.clock_ms().max(previous_ms + 1),
+        tasks: selected.into_iter().map(|backup| backup.task).collect(),
+    })
 }
 
 /// Returns the backups that may run. A cluster on hold runs none, because its state may be
 /// outdated.
 pub fn active(state: &State) -> Vec<Backup> {
     let all = state.objects().values().flat_map(|object| of_schedule(state, object));
-    all.filter(|backup| !backup.spec.suspended && state.identity().hold().is_none()).collect()
+    all.filter(|backup| backup.is_enabled() && state.identity().hold().is_none()).collect()
 }
 
 /// Chooses the backups to start, the longest waiting first. A repository serves one at a time,
@@ -171,6 +215,7 @@ pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op
 
     let mut entries: BTreeMap<_, _> =
         object.status.keys().map(|task| (task.clone(), None)).collect();
+    entries.remove(RUN_KEY);
     for current in selected {
         entries.remove(&current.task.to_string());
     }
@@ -196,13 +241,44 @@ pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op
     Some(Op::RecordStatus(update.into()))
 }
 
+/// Returns the operation that records how much a running backup has read.
+pub fn record_progress(state: &State, backup: &Backup, read_bytes: u64) -> Option<Op> {
+    let object = state.objects().get(&backup.schedule)?;
+    of_schedule(state, object).iter().find(|current| current.inputs == backup.inputs)?;
+
+    let progress = Some(BackupProgress { inputs: backup.inputs, read_bytes });
+    let entry = StatusEntry::Backup(BackupResult { progress, ..backup.last.clone() });
+    let update = StatusUpdate {
+        key: backup.schedule.clone(),
+        created_ms: object.created_ms,
+        entries: [(backup.task.to_string(), Some(entry))].into(),
+        event: None,
+    };
+    Some(Op::RecordStatus(update.into()))
+}
+
+/// Returns a schedule's condition `RunCompleted`: no requested backup is missing. It fails only
+/// once all of them have been attempted.
+pub fn run_condition(backups: &[Backup]) -> Condition {
+    let name = |backup: &Backup| namespace::short(&backup.task.to_string());
+    if let Some(backup) = backups.iter().find(|one| one.is_requested()) {
+        let message = format!("waiting for a backup of {}", name(backup));
+        Condition::unmet(RUN_COMPLETED, "Pending", message)
+    } else if let Some(backup) = backups.iter().find(|one| one.run_ms.is_some()) {
+        let error = backup.last.error.as_deref().unwrap_or_default();
+        Condition::failed(RUN_COMPLETED, "Failed", format!("{}: {error}", name(backup)))
+    } else {
+        Condition::met(RUN_COMPLETED, "Completed", "no requested backup is missing")
+    }
+}
+
 /// Returns a schedule's condition: `Ready` if all of its backups are recent, and none has failed.
 pub fn condition(spec: &BackupScheduleSpec, backups: &[Backup], now_ms: u64) -> Condition {
     let name = |backup: &Backup| namespace::short(&backup.task.to_string());
     let failed = backups.iter().filter(|one| one.last.inputs == one.inputs);
     let mut failed = failed.filter_map(|one| Some((one, one.last.error.as_ref()?)));
     if spec.suspended {
-        Condition::unmet(READY, "Suspended", "no backups are taken while `suspended` is set")
+        Condition::unmet(READY, "Suspended", "only requested backups are taken")
     } else if backups.is_empty() {
         Condition::unmet(READY, "NoVolumes", "matches no volume")
     } else if let Some((backup, error)) = failed.next() {
@@ -224,7 +300,7 @@ mod tests {
     use dray_model::secret::{PutMode, SecretKind};
 
     use super::*;
-    use crate::command::SecretWrite;
+    use crate::command::{ImportedVolume, SecretWrite};
     use crate::testing::{cluster, run};
     use crate::{Change, Refusal};
 
@@ -245,6 +321,7 @@ mod tests {
             volumes: BTreeMap::new(),
             may_create: false,
             size_bytes: 0,
+            run_ms: None,
             inputs: 1,
             last: BackupResult {
                 inputs: 1,
@@ -312,6 +389,79 @@ mod tests {
             started.iter().map(|one| one.task.to_string()).collect::<Vec<_>>(),
             ["b-0", "d-0.x", "e-0.y"]
         );
+    }
+
+    /// Returns a cluster with a suspended schedule, and the operation that runs the schedule.
+    fn with_suspended_schedule() -> (State, Op) {
+        let mut state = cluster(1);
+        let Backup { schedule: key, spec, secret: id, .. } = backup("db-0", "/a");
+        let (values, deferred, project) = Default::default();
+        let write = SecretWrite { id, values, mode: PutMode::Create, deferred, project };
+        run(&mut state, Op::PutSecret(write)).unwrap();
+
+        let spec = ObjectSpec::BackupSchedule(BackupScheduleSpec { suspended: true, ..spec });
+        let definition = ObjectDefinition { name: "hourly".into(), labels: Labels::new(), spec };
+        run(&mut state, Op::PutObject(definition.into())).unwrap();
+
+        (state, Op::RunBackupSchedule { key })
+    }
+
+    fn add_volume(state: &mut State, task: &str) {
+        let volumes = vec![ImportedVolume {
+            id: format!("{task}/data").parse().unwrap(),
+            dir: format!("{task}.data.1@1").parse().unwrap(),
+            size_bytes: 1,
+        }];
+        run(state, Op::ImportVolume { node: "node-1".parse().unwrap(), volumes }).unwrap();
+    }
+
+    /// Checks the reason of `RunCompleted` and the number of due backups, and returns those.
+    fn check_run(state: &State, reason: &str, due_count: usize) -> Vec<Backup> {
+        let all = of_schedule(state, &state.objects()["backupschedule/hourly"]);
+        let active = active(state);
+        let due: Vec<Backup> = to_start(&active, &[], 0).into_iter().cloned().collect();
+        assert_eq!((run_condition(&all).reason, due.len()), (reason, due_count));
+        due
+    }
+
+    fn finish(state: &mut State, backup: &Backup, error: Option<&str>) {
+        let run_ms = backup.run_ms.unwrap();
+        let result = BackupResult {
+            inputs: backup.inputs,
+            error: error.map(Into::into),
+            attempted_run_ms: run_ms,
+            stored_run_ms: if error.is_none() { run_ms } else { 0 },
+            ..Default::default()
+        };
+        let op = record(state, backup, result).unwrap();
+        run(state, op).unwrap();
+    }
+
+    #[test]
+    fn suspended_schedule_makes_one_attempt_for_each_run() {
+        let (mut state, request) = with_suspended_schedule();
+        assert!(matches!(run(&mut state, request.clone()), Err(Refusal::Invalid { .. })));
+        add_volume(&mut state, "db-0");
+        check_run(&state, "Completed", 0);
+
+        run(&mut state, request.clone()).unwrap();
+        let due = check_run(&state, "Pending", 1);
+        let progress = record_progress(&state, &due[0], 7).unwrap();
+        run(&mut state, progress).unwrap();
+        assert_eq!(check_run(&state, "Pending", 1)[0].read_bytes(), 7);
+        finish(&mut state, &due[0], Some("no"));
+        check_run(&state, "Failed", 0);
+
+        // A backup that has started before a request doesn't count for that request.
+        run(&mut state, request.clone()).unwrap();
+        let due = check_run(&state, "Pending", 1);
+        run(&mut state, request).unwrap();
+        finish(&mut state, &due[0], None);
+        let due = check_run(&state, "Pending", 1);
+        finish(&mut state, &due[0], None);
+
+        add_volume(&mut state, "later-0");
+        check_run(&state, "Completed", 0);
     }
 
     #[test]

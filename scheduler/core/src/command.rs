@@ -282,6 +282,11 @@ pub enum Op {
     PutObject(Box<ObjectDefinition>),
     /// Changes the status of a declarative object.
     RecordStatus(Box<StatusUpdate>),
+    /// Requests a backup of each task that a backup schedule selects.
+    RunBackupSchedule {
+        /// The schedule's `KIND/NAME`.
+        key: String,
+    },
     /// Deletes a declarative object.
     DeleteObject {
         /// The object's `KIND/NAME`.

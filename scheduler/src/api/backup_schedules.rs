@@ -9,7 +9,7 @@ use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::backups::{self, Backup};
 use dray_scheduler_core::{Change, Op, State};
-use tonic::Request;
+use tonic::{Request, Response};
 use wire::backup_schedule_service_server::BackupScheduleService;
 
 use super::error::required;
@@ -48,6 +48,23 @@ impl BackupScheduleService for Api {
         })
         .await
     }
+
+    async fn run_backup_schedule(
+        &self,
+        request: Request<wire::RunBackupScheduleRequest>,
+    ) -> RpcResult<wire::BackupSchedule> {
+        let wire::RunBackupScheduleRequest { name, request_id, validate_only } =
+            request.into_inner();
+        let options = WriteOptions { request_id, validate_only };
+        self.update(&name, "", options, |key| Op::RunBackupSchedule { key }).await
+    }
+
+    async fn list_volume_backups(
+        &self,
+        request: Request<wire::ListVolumeBackupsRequest>,
+    ) -> RpcResult<wire::ListVolumeBackupsResponse> {
+        self.list_backups(request.get_ref()).await.map(Response::new)
+    }
 }
 
 impl Kind for wire::BackupSchedule {
@@ -66,23 +83,28 @@ impl Kind for wire::BackupSchedule {
         let spec = object.definition.spec.as_backup_schedule();
         let all = backups::of_schedule(view.state, object);
         let ready = spec.map(|spec| backups::condition(spec, &all, view.now_ms));
+        let conditions = ready.into_iter().chain([backups::run_condition(&all)]).collect();
+
         wire::BackupSchedule {
             metadata: created(object.created_ms),
             spec: spec.map(|spec| spec.clone().write()),
             status: Some(wire::BackupScheduleStatus {
-                conditions: render_conditions(ready.into_iter().collect()),
+                conditions: render_conditions(conditions),
                 tasks: all.into_iter().map(render_task).collect(),
             }),
         }
     }
 }
 
-fn render_task(Backup { task, last, .. }: Backup) -> wire::TaskBackup {
+fn render_task(backup: Backup) -> wire::TaskBackup {
+    let read_bytes = backup.read_bytes();
+    let Backup { task, last, .. } = backup;
     wire::TaskBackup {
         task: task.to_string(),
         last_success_at: from_ms(last.success_ms),
         size_bytes: last.size_bytes,
         last_attempt_at: from_ms(last.attempt_ms),
         error: last.error.unwrap_or_default(),
+        read_bytes,
     }
 }

@@ -31,11 +31,11 @@ use super::{Api, WriteOptions};
 use crate::access::auth::denied;
 use crate::cluster::{RpcResult, STALENESS_MAX};
 
-const PAGE_SIZE_DEFAULT: u32 = 500;
-const PAGE_SIZE_MAX: u32 = 5000;
+pub(super) const PAGE_SIZE_DEFAULT: u32 = 500;
+pub(super) const PAGE_SIZE_MAX: u32 = 5000;
 /// A page ends once it has this size, so that it fits the 4 MiB that gRPC clients accept by
 /// default.
-const PAGE_BYTES_MAX: usize = 2 << 20;
+pub(super) const PAGE_BYTES_MAX: usize = 2 << 20;
 /// A tenant can leave the page of each open call unread.
 const TENANT_PAGE_BYTES_MAX: usize = 128 << 10;
 const SELECTOR_KEYS_MAX: usize = 32;

@@ -33,6 +33,7 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl VolumeService for Api {
     type ExportVolumeStream = ResponseStream<wire::Chunk>;
+    type RestoreVolumeStream = ResponseStream<wire::RestoreVolumeResponse>;
 
     reads! {
         get_volume(GetVolumeRequest) -> Volume,
@@ -126,6 +127,13 @@ impl VolumeService for Api {
         let chunks = file.map(to_chunk);
         let items = self.import(import, chunks, WriteOptions::default()).await?;
         Ok(Response::new(wire::ImportVolumeResponse { items }))
+    }
+
+    async fn restore_volume(
+        &self,
+        request: Request<wire::RestoreVolumeRequest>,
+    ) -> RpcResult<Self::RestoreVolumeStream> {
+        self.restore_backup(request.into_inner()).await
     }
 }
 

@@ -1,9 +1,10 @@
 //! Runs the backups of all backup schedules while this scheduler is the Raft leader.
 //!
 //! [`dray_scheduler_core::backups`] decides what is due. The repository has the last word: if it
-//! has a recent backup, such as one that the previous leader couldn't record, no other is taken.
+//! has the backup, such as one that the previous leader couldn't record, no other is taken.
 
-use std::path::PathBuf;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -23,6 +24,8 @@ use crate::api::Api;
 use crate::cluster::Cluster;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a running backup's progress is recorded. Each time costs a log entry.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a node or a repository may make no progress.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 /// A slower backup fails, because the others to its repository wait for it.
@@ -36,8 +39,6 @@ const ERROR_BYTES_MAX: usize = 512;
 pub struct Backups {
     pub cluster: Cluster,
     pub api: Api,
-    /// The directories in which local repositories may be.
-    pub dirs: Vec<PathBuf>,
 }
 
 impl Backups {
@@ -82,8 +83,16 @@ impl Backups {
     }
 
     async fn attempt(self, backup: Backup) {
-        let mut result = BackupResult { inputs: backup.inputs, ..backup.last.clone() };
-        result.error = self.back_up(&backup, &mut result).await.err().map(explain);
+        let mut result =
+            BackupResult { inputs: backup.inputs, progress: None, ..backup.last.clone() };
+        let read_bytes = AtomicU64::new(0);
+        let outcome = tokio::select! {
+            outcome = self.back_up(&backup, &mut result, &read_bytes) => outcome,
+            // Cancel safe: the result replaces the progress, and follows it in the log.
+            never = self.record_progress(&backup, &read_bytes) => match never {},
+        };
+        result.error = outcome.err().map(explain);
+        result.attempted_run_ms = backup.run_ms.unwrap_or(result.attempted_run_ms);
         result.attempt_ms = unix_ms();
 
         let Backup { schedule, task, .. } = &backup;
@@ -94,14 +103,35 @@ impl Backups {
         }
     }
 
-    async fn back_up(&self, backup: &Backup, result: &mut BackupResult) -> Result<()> {
+    async fn record_progress(&self, backup: &Backup, read_bytes: &AtomicU64) -> Infallible {
+        let mut recorded_bytes = backup.read_bytes();
+        loop {
+            sleep(PROGRESS_INTERVAL).await;
+            let bytes = read_bytes.load(Ordering::Relaxed);
+            if bytes != recorded_bytes
+                && let Some(op) = backups::record_progress(&self.state(), backup, bytes)
+                && self.cluster.propose_as_leader(op).await.is_ok()
+            {
+                recorded_bytes = bytes;
+            }
+        }
+    }
+
+    async fn back_up(
+        &self,
+        backup: &Backup,
+        result: &mut BackupResult,
+        read_bytes: &AtomicU64,
+    ) -> Result<()> {
         let Backup { schedule, spec, secret, task, volumes, .. } = backup;
-        let sealed = self.state().secret(secret).context("the secret was deleted")?.values.clone();
-        let entries = self.cluster.vault().open(secret, &sealed)?;
-        let repository = Repository::confined(&spec.repository, entries, &self.dirs)?;
+        let repository = self.api.backup_repository(&self.state(), spec, secret)?;
         let cluster = self.cluster.handle().cluster_id().context("the cluster has no ID")?;
-        let owner = Some(format!("{cluster}/{schedule}"));
-        let group = BackupGroup { name: task.to_string(), volumes: volumes.clone(), owner };
+        let group = BackupGroup {
+            task: task.to_string(),
+            volumes: volumes.clone(),
+            owner: format!("{cluster}/{schedule}"),
+            run_ms: backup.run_ms,
+        };
 
         match unless_idle(repository.open(backup.may_create))
             .await
@@ -118,20 +148,23 @@ impl Backups {
 
         let snapshots = unless_idle(repository.snapshots()).await??;
         let now_ms = unix_ms();
-        let recent = group.latest_within(&snapshots, spec.interval, now_ms);
+        let existing = group.existing(&snapshots, spec.interval, now_ms);
         drop(snapshots);
 
-        if let Some(taken_ms) = recent {
+        if let Some(taken_ms) = existing {
             result.success_ms = taken_ms;
         } else {
             let limit =
                 IDLE_TIMEOUT + Duration::from_secs(backup.size_bytes / BYTES_PER_SECOND_MIN);
-            let saved = timeout(limit, self.save(&repository, &group, backup.size_bytes)).await;
-            result.size_bytes = saved.context("the node or the repository is too slow")??;
+            let saved = timeout(limit, self.save(&repository, &group, backup, read_bytes)).await;
+            saved.context("the node or the repository is too slow")??;
+            result.size_bytes = read_bytes.load(Ordering::Relaxed);
             result.success_ms = now_ms;
         }
 
         result.repository.clone_from(&spec.repository);
+        result.stored_run_ms = backup.run_ms.unwrap_or(result.stored_run_ms);
+
         let keep = RetentionPolicy { last: backup.keep_last(), within: spec.keep_within };
         let forgotten = async {
             anyhow::Ok(timeout(PRUNE_TIMEOUT, repository.forget_expired(&group, keep)).await??)
@@ -139,36 +172,39 @@ impl Backups {
         forgotten.await.context("the backup is stored, but expired ones could not be deleted")
     }
 
-    /// Stores a backup, and returns its size.
+    /// Stores a backup, and counts its size in `read_bytes`.
     async fn save(
         &self,
         repository: &Repository,
         group: &BackupGroup,
-        volume_bytes: u64,
-    ) -> Result<u64> {
+        backup: &Backup,
+        read_bytes: &AtomicU64,
+    ) -> Result<()> {
         let mut upload = repository.upload(group)?;
-        let size_bytes = match self.export(&group.name, volume_bytes, &mut upload).await {
-            Ok(size_bytes) => size_bytes,
-            Err(error) => return Err(upload.abort(format!("{error:#}")).await.into()),
-        };
+        if let Err(error) = self.export(backup, &mut upload, read_bytes).await {
+            return Err(upload.abort(format!("{error:#}")).await.into());
+        }
         self.cluster.local_read_index().await?;
 
         let current: Volumes = self
             .state()
             .volumes()
-            .records()
-            .iter()
-            .map(|(id, volume)| (id.to_string(), volume.created_ms))
+            .of_slot(&backup.task)
+            .map(|volume| (volume.id.to_string(), volume.created_ms))
             .collect();
-        unless_idle(upload.commit(&current)).await??;
-
-        Ok(size_bytes)
+        Ok(unless_idle(upload.commit(&current)).await??)
     }
 
-    async fn export(&self, task: &str, volume_bytes: u64, upload: &mut Upload<'_>) -> Result<u64> {
+    async fn export(
+        &self,
+        backup: &Backup,
+        upload: &mut Upload<'_>,
+        read_bytes: &AtomicU64,
+    ) -> Result<()> {
+        let task = backup.task.to_string();
         let failed =
             |status: tonic::Status| anyhow!("failed to export the volumes: {}", status.message());
-        let mut chunks = unless_idle(self.api.export(task, false)).await?.map_err(failed)?;
+        let mut chunks = unless_idle(self.api.export(&task, false)).await?.map_err(failed)?;
         let mut size_bytes = 0;
         while let Some(chunk) = unless_idle(chunks.next()).await? {
             let data = chunk.map_err(failed)?.data;
@@ -176,16 +212,17 @@ impl Backups {
                 .await?
                 .context("failed to write to restic")?;
             size_bytes += data.len() as u64;
+            read_bytes.store(size_bytes, Ordering::Relaxed);
 
             // The factor allows for the stream's framing.
             ensure!(
-                size_bytes / 2 <= volume_bytes,
+                size_bytes / 2 <= backup.size_bytes,
                 "the node sent more data than the volumes hold"
             );
         }
 
         ensure!(size_bytes > 0, "failed to export the volumes: the node sent no data");
-        Ok(size_bytes)
+        Ok(())
     }
 }
 

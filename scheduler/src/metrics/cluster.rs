@@ -211,7 +211,7 @@ fn add_volumes(scrape: &mut Scrape, state: &State, now_ms: u64) {
     };
 
     scrape
-        .rows(backups::active(state), labels)
+        .rows(backups::active(state).into_iter().filter(|one| !one.spec.suspended), labels)
         .add(
             "dray_volume_backup_last_success_timestamp_seconds",
             "When the last stored backup of a task's volumes started, or 0",

@@ -93,6 +93,10 @@ const CLUSTER: Tests = &[
 /// The end-to-end tests of calls that need real nodes. They make the calls through `clusterctl` or
 /// the console.
 const END_TO_END: Tests = &[
+    (
+        "backup_schedules::schedule_survives_its_leader_and_is_restored",
+        "RunBackupSchedule ListVolumeBackups RestoreVolume",
+    ),
     ("balancing::rebalances_hot_node_but_ignores_throttled_task", "ListTaskUsage"),
     ("checkpoints::restore_rolls_back_memory_and_files", "CreateCheckpoint RestoreCheckpoint"),
     ("console::console_operates_a_cluster_under_a_client", "ListNodeUsage GetUsageHistory"),

@@ -1,78 +1,82 @@
-//! `volume backup` and `volume restore`: store volumes in a restic repository.
-//!
-//! restic runs on the client, so the encryption key never leaves this machine.
+//! `volume backup`, `list-backups` and `restore`: use the repository of a backup schedule.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context as _, bail, ensure};
 use dray_api::Object as _;
-use dray_backup::{BackupError, BackupGroup, Repository, RetentionPolicy, Volumes, select_backup};
-use dray_client::Client;
-use dray_host::clock::unix_ms;
+use dray_api::json::Json;
+use dray_api::wait::{RUN_COMPLETED, Verdict};
+use dray_client::{CallError, Client, RetryPolicy, Selection, request_id};
+use dray_model::namespace;
+use dray_proto::time::WireTime as _;
+use dray_proto::v1::backup_schedule_service_client::BackupScheduleServiceClient;
+use dray_proto::v1::volume_service_client::VolumeServiceClient;
+use dray_proto::v1::{
+    BackupSchedule, ListVolumeBackupsRequest, ListVolumeBackupsResponse, RestoreVolumeRequest,
+    RestoreVolumeResponse, RunBackupScheduleRequest, TaskBackup, VolumeBackup,
+};
 
-use super::file::{print_imported, receive, send};
-use crate::error::{UsageError, bail_usage};
-use crate::output::Printer;
-use crate::output::text::bytes;
-use crate::volume::list;
+use super::file::print_imported;
+use crate::error::bail_usage;
+use crate::object::Object;
+use crate::output::progress::Spinner;
+use crate::output::text::{bytes, dry_suffix, rfc3339};
+use crate::output::{Format, Printer, style};
+use crate::wait::{EXIT_INTERRUPTED, WaitFlags, WatchCache, unless_interrupted, with_timeout};
+
+/// How many digits of a backup's ID are shown, as by restic.
+const SHORT_ID_LEN: usize = 8;
+/// How often a restore starts, if its scheduler keeps failing in the middle.
+const RESTORE_ATTEMPTS_MAX: u32 = 3;
 
 pub(super) const BACKUP_EXAMPLES: &str = "\
 Examples:
-  # Create a repository and take the first backup
-  export RESTIC_PASSWORD_FILE=~/backup.key
-  clusterctl volume backup db-0/data --repo /mnt/backup --init
+  clusterctl volume backup nightly
 
-  # Back up all volumes of the namespace to S3, and keep backups for 7 days
-  clusterctl volume backup --all --repo s3:https://s3.example.com/dray --keep-within 7d
+A BackupSchedule names the repository and selects the volumes (see docs/data.md). This command also
+works while the schedule is suspended. Ctrl-C only stops waiting: the cluster continues.";
 
-Tasks keep running. Each backup is a crash-consistent snapshot of all volumes of a task, and only
-changed data is added to the repository. To have the cluster take backups regularly, apply a
-BackupSchedule (see docs/data.md).
+pub(super) const LIST_EXAMPLES: &str = "\
+Examples:
+  clusterctl volume list-backups nightly
 
-Requires `restic` on this machine. restic reads the repository password from RESTIC_PASSWORD or
-RESTIC_PASSWORD_FILE, and S3 credentials from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Use
-`restic snapshots` to list backups and `restic check` to verify them. Keep a copy of the password
-elsewhere: backups cannot be restored without it.";
+The list has all backups of the schedule's namespace, also those of other schedules and clusters.";
 
 pub(super) const RESTORE_EXAMPLES: &str = "\
 Examples:
   # Restore the latest backup
-  clusterctl volume restore db-0/data --repo /mnt/backup
+  clusterctl volume restore db-0 --schedule nightly
 
-  # Restore a specific backup, by its ID from `restic snapshots`
-  clusterctl volume restore db-0/data --repo /mnt/backup --snapshot 4f2c9a1b
+  # Restore a specific backup, by its ID from `volume list-backups`
+  clusterctl volume restore db-0 --schedule nightly --backup 4f2c9a1b
 
   # Restore for a different task
-  clusterctl volume restore db-0/data --repo /mnt/backup --as test-0
+  clusterctl volume restore db-0 --schedule nightly --as test-0
 
-All volumes in the backup are restored together. Existing volumes are never overwritten. If a name
-is taken, the new volumes get the next free numeric suffix, and the command prints how to attach
-them to the task.";
+All volumes in the backup are restored together, and appear only once they are complete. Existing
+volumes are never overwritten. If a name is taken, the new volumes get the next free numeric suffix,
+and the command prints how to attach them to the task. Ctrl-C cancels the restore.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
-    /// Volume or task names. All volumes of a task are always backed up together
-    #[arg(value_name = "VOLUME", required_unless_present = "all")]
-    names: Vec<String>,
-    /// Back up the volumes of all tasks in the namespace
-    #[arg(long, conflicts_with = "names")]
-    all: bool,
-    /// restic repository, such as a directory, s3:URL or sftp:HOST:DIR
-    #[arg(short, long, value_name = "REPO", env = "RESTIC_REPOSITORY", hide_env_values = true)]
-    repo: String,
-    /// Create the repository if it does not exist
-    #[arg(long)]
-    init: bool,
-    /// Not supported: apply a BackupSchedule
-    #[arg(long, hide = true)]
-    every: Option<String>,
-    /// Keep this many of the latest backups of each volume and delete older ones
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
-    keep: Option<u32>,
-    /// Keep the backups of each volume that are newer than this and delete older ones
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    keep_within: Option<Duration>,
+    /// Backup schedule to run
+    #[arg(value_name = "SCHEDULE")]
+    schedule: String,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Output format
+    #[arg(short, long, default_value = "table")]
+    output: Format,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListArgs {
+    /// Backup schedule whose repository to read
+    #[arg(value_name = "SCHEDULE")]
+    schedule: String,
+    /// Output format
+    #[arg(short, long, default_value = "table")]
+    output: Format,
 }
 
 #[derive(Debug, clap::Args)]
@@ -80,140 +84,246 @@ pub(crate) struct RestoreArgs {
     /// Name of the volume or task that was backed up
     #[arg(value_name = "VOLUME")]
     name: String,
-    /// restic repository, such as a directory, s3:URL or sftp:HOST:DIR
-    #[arg(short, long, value_name = "REPO", env = "RESTIC_REPOSITORY", hide_env_values = true)]
-    repo: String,
+    /// Backup schedule whose repository has the backup, in the namespace of VOLUME
+    #[arg(long, value_name = "NAME")]
+    schedule: String,
     /// ID of the backup to restore (default: the latest)
     #[arg(long, value_name = "ID")]
-    snapshot: Option<String>,
+    backup: Option<String>,
     /// Restore for a different task, or restore a single volume under a different name
     #[arg(long = "as", value_name = "TASK[/NAME]")]
     restore_as: Option<String>,
+    /// Only show which backup would be restored
+    #[arg(long)]
+    dry_run: bool,
+    /// Output format
+    #[arg(short, long, default_value = "table")]
+    output: Format,
 }
 
-/// Runs `clusterctl volume backup`. Continues with the other tasks after a failure.
+/// Runs `clusterctl volume backup`.
 pub(super) async fn backup(
     args: &BackupArgs,
     client: &Client,
-    namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    if args.every.is_some() {
-        bail_usage!(
-            "--every is not supported; to schedule backups, apply a BackupSchedule (see \
-             docs/data.md)"
-        );
+    let name = &args.schedule;
+    let request = RunBackupScheduleRequest {
+        name: name.clone(),
+        request_id: request_id(),
+        validate_only: false,
+    };
+    let mut schedule = client
+        .call(async |channel| {
+            BackupScheduleServiceClient::new(channel).run_backup_schedule(request.clone()).await
+        })
+        .await?;
+
+    if args.wait.is_enabled() {
+        let waiting = with_timeout(client, "waiting for the backups", out, async |out| {
+            wait_for_run(client, name, out).await
+        });
+        let Some(completed) = unless_interrupted(waiting).await? else {
+            out.note(format_args!("interrupted; backupschedule/{name} continues in the cluster"));
+            return Ok(EXIT_INTERRUPTED.into());
+        };
+        schedule = completed;
     }
 
-    // Select before opening the repository, so that a mistyped name doesn't create one.
-    let mut groups = BackupGroup::select(&volumes(client).await?, &args.names).map_err(explain)?;
-    groups.retain(|group| !args.all || dray_model::namespace::of(&group.name) == namespace);
-    if groups.is_empty() {
-        out.warning(format_args!("the namespace {namespace} has no volumes to back up"));
+    if !args.output.is_human_readable() {
+        out.objects(&[Object::BackupSchedule(schedule)], style(args.output), true)?;
+    } else if args.wait.is_enabled() {
+        for one in tasks(&schedule).filter(|one| one.last_success_at.is_some()) {
+            out.line(format_args!("task/{} backed up", one.task))?;
+        }
+    } else {
+        out.line(format_args!("backupschedule/{name} started"))?;
     }
 
-    let repository = Repository::new(&args.repo);
-    if repository.open(args.init).await.map_err(explain)? {
-        out.note(format_args!("created repository {}", repository.name()));
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn wait_for_run(
+    client: &Client,
+    name: &str,
+    out: &mut Printer,
+) -> anyhow::Result<BackupSchedule> {
+    let selection = Selection::any_of("name", [name]);
+    let mut schedules = WatchCache::<BackupSchedule>::open(client, selection).await?;
+    let mut spinner = Spinner::new(out);
+
+    loop {
+        let schedule = schedules.objects.get(name);
+        let schedule = schedule.with_context(|| format!("backupschedule/{name} was deleted"))?;
+        let condition = schedule.condition(RUN_COMPLETED).context("the schedule has no status")?;
+        let missing = match Verdict::from(condition) {
+            Verdict::Met(_) => return Ok(schedule.clone()),
+            Verdict::Failed(why) => bail!("failed to back up {why}"),
+            Verdict::Pending(missing) => missing,
+        };
+
+        let running = tasks(schedule).find(|one| one.read_bytes > 0);
+        let progress =
+            running.map(|one| format!("backing up {}: {} read", one.task, bytes(one.read_bytes)));
+        spinner.set_message(out, progress.unwrap_or(missing));
+        schedules.changed().await?;
     }
+}
 
-    let keep = RetentionPolicy { last: args.keep, within: args.keep_within };
-    let mut code = ExitCode::SUCCESS;
-    for group in &groups {
-        let names = group
-            .volumes
-            .keys()
-            .map(|name| format!("volume/{name}"))
-            .collect::<Vec<_>>()
-            .join(", ");
+fn tasks(schedule: &BackupSchedule) -> impl Iterator<Item = &TaskBackup> {
+    schedule.status.iter().flat_map(|status| &status.tasks)
+}
 
-        match save(group, &repository, client, out).await {
-            Ok(size) => {
-                out.line(format_args!("{names} backed up: {} read", bytes(size)))?;
-                if let Err(error) = repository.forget_expired(group, keep).await {
-                    out.warning(format_args!(
-                        "failed to delete expired backups of {names}: {error}"
-                    ));
-                }
-            }
-            Err(error) => code = out.failure(&error.context(format!("failed to back up {names}"))),
+/// Runs `clusterctl volume list-backups`.
+pub(super) async fn list(
+    args: &ListArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let all = fetch_backups(client, &args.schedule).await?;
+    match args.output {
+        Format::Data(encoding) => return out.data(encoding, &encoding.adapt(Json::of(&all))),
+        Format::Name => all.items.iter().try_for_each(|backup| out.line(&backup.id))?,
+        Format::Table | Format::Wide if all.items.is_empty() => {
+            let own = namespace::of(&args.schedule);
+            out.note(format_args!("the repository has no backups of the namespace {own}"));
+        }
+        Format::Table | Format::Wide => {
+            let heading = ["ID", "TAKEN", "VOLUMES", "VOLUMES CREATED"];
+            out.table(&heading, all.items.iter().map(row))?;
         }
     }
 
-    Ok(code)
+    if !all.other_namespaces.is_empty() {
+        let others = all.other_namespaces.join(", ");
+        out.note(format_args!("a schedule in one of these namespaces would list more: {others}"));
+    }
+
+    Ok(())
 }
 
-async fn save(
-    group: &BackupGroup,
-    repository: &Repository,
-    client: &Client,
-    out: &Printer,
-) -> anyhow::Result<u64> {
-    let mut upload = repository.upload(group)?;
-    let size_bytes = match receive(client, &group.name, &mut upload.input, out).await {
-        Ok(size_bytes) => size_bytes,
-        // Flatten the error: a broken pipe in the cause chain would make `clusterctl` exit
-        // silently.
-        Err(error) => return Err(upload.abort(format!("{error:#}")).await.into()),
-    };
-    upload.commit(&volumes(client).await?).await?;
-    Ok(size_bytes)
+/// Fetches all pages of a schedule's backups.
+async fn fetch_backups(client: &Client, name: &str) -> anyhow::Result<ListVolumeBackupsResponse> {
+    // Each page takes a listing of the whole repository.
+    let mut request =
+        ListVolumeBackupsRequest { name: name.into(), page_size: u32::MAX, ..Default::default() };
+
+    let mut items = Vec::new();
+    loop {
+        let fetch = async |channel| {
+            BackupScheduleServiceClient::new(channel).list_volume_backups(request.clone()).await
+        };
+        let mut page = client.call_with(RetryPolicy::FailFast, None, fetch).await?;
+        items.append(&mut page.items);
+        if page.next_page_token.is_empty() {
+            return Ok(ListVolumeBackupsResponse { items, ..page });
+        }
+
+        request.page_token = page.next_page_token;
+    }
+}
+
+fn row(backup: &VolumeBackup) -> Vec<String> {
+    vec![
+        short_id(backup).into(),
+        rfc3339(backup.taken_at.ms()),
+        backup.volumes.join(","),
+        rfc3339(backup.volumes_created_at.ms()),
+    ]
+}
+
+fn short_id(backup: &VolumeBackup) -> &str {
+    backup.id.get(..SHORT_ID_LEN).unwrap_or(&backup.id)
 }
 
 /// Runs `clusterctl volume restore`.
 pub(super) async fn restore(
     args: &RestoreArgs,
     client: &Client,
-    namespace: &str,
+    current_namespace: &str,
     out: &mut Printer,
-) -> anyhow::Result<()> {
-    let source = dray_model::namespace::of(&args.name);
-    if args.restore_as.is_none() && ![source, dray_model::namespace::DEFAULT].contains(&namespace) {
-        let short = dray_model::namespace::short(&args.name);
-        let message = format!(
+) -> anyhow::Result<ExitCode> {
+    let source = namespace::of(&args.name);
+    if args.restore_as.is_none() && ![source, namespace::DEFAULT].contains(&current_namespace) {
+        let short = namespace::short(&args.name);
+        bail_usage!(
             "the backup is from the namespace {source}; add `--as {short}` to restore it into \
-             {namespace}, or use `-n {source}`"
+             {current_namespace}, or use `-n {source}`"
         );
-        return Err(UsageError(message).into());
     }
 
-    let repository = Repository::new(&args.repo);
-    let snapshots = repository.snapshots().await.map_err(explain);
-    let snapshots =
-        snapshots.with_context(|| format!("failed to open repository {}", repository.name()))?;
-    let snapshot = select_backup(&args.name, args.snapshot.as_deref(), &snapshots, unix_ms())
-        .map_err(explain)?;
-    out.line(format_args!("restoring backup {}", snapshot.describe()))?;
+    let request = RestoreVolumeRequest {
+        name: args.name.clone(),
+        schedule: args.schedule.clone(),
+        backup: args.backup.clone().unwrap_or_default(),
+        to: args.restore_as.clone().unwrap_or_default(),
+        request_id: request_id(),
+        validate_only: args.dry_run,
+    };
+    let restoring = with_timeout(client, "restoring the backup", out, async |out| {
+        follow_restore(client, &request, out).await
+    });
+    let restored = unless_interrupted(restoring).await;
+    let Some(result) = restored.with_context(|| format!("failed to restore {}", args.name))? else {
+        out.note("interrupted; the restore leaves no volume, unless it had already read all data");
+        return Ok(EXIT_INTERRUPTED.into());
+    };
 
-    let (restic, data) = repository.download(snapshot)?;
-    let task =
-        args.name.split_once('/').filter(|_| snapshot.volumes().len() > 1).map(|(task, _)| task);
-    let name = args.restore_as.as_deref().or(task).unwrap_or(&args.name);
-    let sent = send(client, name, data).await;
-
-    // If restic failed, the node received a truncated stream.
-    let cause = restic.wait().await.err().map(|error| format!(" ({error})")).unwrap_or_default();
-    let volumes = sent.with_context(|| {
-        format!("failed to restore {name} from backup {}{cause}", snapshot.short_id)
-    })?;
-    print_imported(name, &volumes, namespace, out)
-}
-
-async fn volumes(client: &Client) -> anyhow::Result<Volumes> {
-    Ok(list(client)
-        .await?
-        .iter()
-        .map(|volume| (volume.name().to_owned(), volume.created_ms()))
-        .collect())
-}
-
-fn explain(error: BackupError) -> anyhow::Error {
-    match error {
-        BackupError::NoRepository { .. } => {
-            UsageError(format!("{error}; if the location is correct, use --init to create it"))
-                .into()
+    match args.output {
+        Format::Data(encoding) => out.data(encoding, &encoding.adapt(Json::of(&result)))?,
+        Format::Name => {
+            let volumes: Vec<_> = result.items.into_iter().map(Object::Volume).collect();
+            out.objects(&volumes, style(Format::Name), false)?;
         }
-        BackupError::Usage(message) => UsageError(message).into(),
-        BackupError::Failed(_) => error.into(),
+        Format::Table | Format::Wide => {
+            let requested = args.restore_as.as_ref().unwrap_or(&args.name);
+            print_imported(requested, &result.items, current_namespace, out)?;
+        }
+    }
+
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Shows a restore's progress, and returns its backup and its volumes. If the scheduler fails, the
+/// restore starts over, and its request ID keeps it from creating the volumes twice.
+async fn follow_restore(
+    client: &Client,
+    request: &RestoreVolumeRequest,
+    out: &mut Printer,
+) -> anyhow::Result<RestoreVolumeResponse> {
+    let start =
+        async |channel| VolumeServiceClient::new(channel).restore_volume(request.clone()).await;
+    let mut spinner = Spinner::new(out);
+    let mut backup = None;
+    let mut attempts = 1;
+    let mut responses = client.call_with(RetryPolicy::FailFast, None, &start).await?;
+
+    loop {
+        let response = match responses.message().await {
+            Ok(response) => response,
+            Err(status) if Client::is_retryable(&status) && attempts < RESTORE_ATTEMPTS_MAX => {
+                spinner.print_above(out, "the restore was interrupted; starting over");
+                attempts += 1;
+                responses = client.call_with(RetryPolicy::UntilTimeout, None, &start).await?;
+                continue;
+            }
+            Err(status) => return Err(CallError::from(status).into()),
+        };
+        let Some(response) = response else {
+            ensure!(request.validate_only, "the scheduler returned no volume");
+            return Ok(RestoreVolumeResponse { backup, ..Default::default() });
+        };
+
+        if let Some(selected) = response.backup {
+            let taken = rfc3339(selected.taken_at.ms());
+            let dry = dry_suffix(request.validate_only);
+            let line = format!("restoring backup {} of {taken}{dry}", short_id(&selected));
+            spinner.print_above(out, &line);
+            backup = Some(selected);
+        } else if response.items.is_empty() {
+            spinner.set_message_quietly(out, format!("{} read", bytes(response.read_bytes)));
+        } else {
+            return Ok(RestoreVolumeResponse { backup, ..response });
+        }
     }
 }

@@ -99,7 +99,7 @@ pub(super) fn print_imported(
 
 /// Downloads a snapshot of a volume, or of all volumes of a task, into `to`. Returns its size in
 /// bytes.
-pub(super) async fn receive(
+async fn receive(
     client: &Client,
     name: &str,
     to: &mut (impl AsyncWrite + Unpin),
@@ -131,7 +131,7 @@ type TakeOnce<R> = Arc<Mutex<Option<R>>>;
 
 /// Uploads data in the format of `volume export`, read from `from`, and returns the volumes created
 /// from it.
-pub(super) async fn send<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Vec<Volume>>
+async fn send<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Vec<Volume>>
 where
     R: AsyncRead + Unpin + Send + 'static,
 {

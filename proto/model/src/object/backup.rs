@@ -1,10 +1,11 @@
 //! Backup schedules: which volumes the cluster backs up, how often, and where to.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::is_label;
+use crate::ids::{TaskId, is_label};
 use crate::selector::Selector;
 use crate::validate::Violations;
 
@@ -45,6 +46,29 @@ pub struct BackupResult {
     /// The repository that has the last stored backup.
     pub repository: String,
     pub size_bytes: u64,
+    /// The time of the last [`BackupRun`] that an attempt was made for, or zero.
+    pub attempted_run_ms: u64,
+    /// The time of the last [`BackupRun`] whose backup is stored, or zero.
+    pub stored_run_ms: u64,
+    /// Set while a long backup is running.
+    pub progress: Option<BackupProgress>,
+}
+
+/// How far a running backup has got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupProgress {
+    /// Like [`BackupResult::inputs`]. A change of the inputs cancels the backup.
+    pub inputs: u64,
+    pub read_bytes: u64,
+}
+
+/// A user's latest request to run a schedule now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRun {
+    /// When the run was requested, in Unix milliseconds. Differs between all runs of a schedule.
+    pub requested_ms: u64,
+    /// The tasks that the schedule selected then.
+    pub tasks: BTreeSet<TaskId>,
 }
 
 impl BackupScheduleSpec {

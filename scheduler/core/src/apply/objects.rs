@@ -1,15 +1,15 @@
 //! Stores and deletes declarative objects.
 
 use dray_model::event::EventLevel;
-use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject};
+use dray_model::object::{ObjectDefinition, ObjectSpec, StatusEntry, StoredObject};
 use dray_model::secret::SecretId;
 
 use super::{namespace_deletion, users};
 use crate::command::StatusUpdate;
-use crate::floating_ips;
 use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::{backups, floating_ips};
 
 pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult {
     Refusal::check_violations(definition.violations())?;
@@ -81,6 +81,20 @@ pub(super) fn record_status(state: &mut State, update: &StatusUpdate) -> OpResul
         Some((EventLevel::Warning, reason, message)) => state.warn(key, reason, message),
         None => {}
     }
+
+    Ok(Reply::Done)
+}
+
+pub(super) fn run_backup_schedule(state: &mut State, key: &String) -> OpResult {
+    let object = state.objects().get(key).cloned();
+    let mut object = object.ok_or_else(|| Refusal::UnknownObject { key: key.clone() })?;
+    let Some(run) = backups::plan_run(state, &object) else {
+        return Err(Refusal::invalid("name", format!("{key} matches no volume")));
+    };
+
+    object.status.insert(backups::RUN_KEY.into(), StatusEntry::BackupRun(run));
+    state.put_object(object);
+    state.info(key, "RunRequested", format!("{key} was asked to take its backups now"));
 
     Ok(Reply::Done)
 }

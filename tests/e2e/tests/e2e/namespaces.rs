@@ -180,7 +180,7 @@ fn commands_stay_in_their_namespace(cluster: &Cluster) -> Result<()> {
 
     refused(
         cluster,
-        &["-n", "shop", "volume", "restore", "db-0.default", "-r", "/none"],
+        &["-n", "shop", "volume", "restore", "db-0.default", "--schedule", "all"],
         "",
         "--as db-0",
     )?;

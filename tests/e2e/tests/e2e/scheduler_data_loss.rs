@@ -364,7 +364,7 @@ fn other_node(cluster: &Cluster, node: &str) -> Result<String> {
 
 /// Runs the commands of a section of `docs/recovery.md`, and returns what they print. A preview
 /// exits with code 1.
-fn follow_runbook(cluster: &Cluster, heading: &str) -> Result<String> {
+pub(crate) fn follow_runbook(cluster: &Cluster, heading: &str) -> Result<String> {
     let page = fs::read_to_string(repository().join("docs/recovery.md"))?;
     let section = page
         .split("\n## ")

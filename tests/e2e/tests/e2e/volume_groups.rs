@@ -1,7 +1,6 @@
 //! A task's volumes form one consistency group for replication, backups and drains. A volume
 //! replica is either complete or reported as incomplete.
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -252,14 +251,6 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
         let before = count(cluster)?;
         let repo = cluster.dir().join("backups/all");
 
-        let volume = |arguments: &str| -> Result<Command> {
-            let mut command =
-                cluster.command(&format!("volume {arguments}").split(' ').collect::<Vec<_>>())?;
-            command.env("RESTIC_REPOSITORY", &repo).env("RESTIC_PASSWORD", "secret");
-            command.env("XDG_CACHE_HOME", cluster.dir().join("cache"));
-            Ok(command)
-        };
-
         cluster.kill("node-1")?;
         cluster.apply(&secret("default", "secret"))?;
         cluster.apply(&schedule("default", &repo, "interval: 10s, keepWithin: 1h"))?;
@@ -275,19 +266,18 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
         cluster.apply(&counter(""))?;
         count(cluster)?;
 
+        cluster.apply(&schedule("default", &repo, "interval: 1h, keepLast: 1, suspended: true"))?;
         for _ in 0..2 {
-            ensure!(
-                volume("backup db-0/wal --keep 1")?.output()?.status.success(),
-                "the backup failed"
-            );
+            cluster.ctl(&["volume", "backup", "all"])?;
         }
 
-        let prompt = String::from_utf8(volume("restore db-0/data")?.output()?.stderr)?;
+        let restore = ["volume", "restore", "db-0/data", "--schedule", "all"];
+        let prompt = cluster.ctl_refused(&restore, b"")?;
         let ids: Vec<&str> =
             prompt.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
         ensure!(ids.len() == 2 && cluster.volumes()?.len() == 2, "{prompt}");
 
-        let restored = volume(&format!("restore db-0/data --snapshot {}", ids[0]))?.output()?;
+        let restored = cluster.ctl_output(&[&restore[..], &["--backup", ids[0]]].concat(), b"")?;
         let output = String::from_utf8([restored.stdout, restored.stderr].concat())?;
         ensure!(
             output.contains(&format!("restoring backup {} of ", ids[0]))

@@ -1,5 +1,5 @@
 //! Volumes persist until they are explicitly deleted, and migrate with their task. Also covers
-//! backups and host paths.
+//! host paths.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -296,87 +296,6 @@ fn volume_grows_without_replacing_task() -> Result<()> {
             cluster.ctl(&["restart", "db", "--wait"])?;
             ensure!(mebibytes()? > 3 * small, "{} MiB", mebibytes()?);
         }
-
-        Ok(())
-    })
-}
-
-/// The task keeps writing while its volume is backed up. A later restore recovers a deleted file.
-#[test]
-fn backup_restores_deleted_file() -> Result<()> {
-    with_cluster("backup", TWO_NODES, |cluster| {
-        cluster.import("busybox")?;
-        let script =
-            "trap 'exit 0' TERM; while sleep 0.05; do echo $((n=n+1)) >> /data/count; done";
-        let volumes = "volumes: [{ name: data, mountPath: /data, size: 64Mi }]\n        image:";
-        cluster.apply(&shell("db", 1, script).replace("image:", volumes))?;
-        cluster.wait_running("db-0")?;
-
-        let inside = |script: &str| cluster.ctl(&["exec", "db-0", "--", "sh", "-c", script]);
-        inside("head -c 20000000 /dev/urandom > /data/blob; sha256sum /data/blob > /data/sum")?;
-        let repo = cluster.dir().join("backups");
-        let restic = |password: &str, arguments: &[&str]| -> Result<String> {
-            let mut command = cluster.command(&[&["volume"], arguments].concat())?;
-            let command = command.arg("--repo").arg(&repo).env("RESTIC_PASSWORD", password);
-            let done = command.env("XDG_CACHE_HOME", cluster.dir().join("cache")).output()?;
-            let output = [done.stdout, done.stderr].concat();
-            let output = String::from_utf8_lossy(&output).into_owned();
-            if done.status.success() { Ok(output) } else { anyhow::bail!(output) }
-        };
-        let refused = restic("secret", &["backup", "db-0/data"])
-            .expect_err("a backup without a repository must fail")
-            .to_string();
-        ensure!(refused.contains("use --init to create it"), "{refused}");
-
-        let refused = restic("secret", &["backup", "--all", "--every", "6h"])
-            .expect_err("--every must be refused")
-            .to_string();
-        ensure!(refused.contains("BackupSchedule"), "{refused}");
-        restic("secret", &["backup", "db-0/data", "--init"])?;
-
-        let size = || {
-            Ok::<_, anyhow::Error>(
-                std::process::Command::new("du").arg("-sk").arg(&repo).output()?.stdout,
-            )
-        };
-
-        let first: u64 = String::from_utf8(size()?)?
-            .split_whitespace()
-            .next()
-            .context("du printed no size")?
-            .parse()?;
-
-        restic("secret", &["backup", "--all", "--keep", "2"])?;
-        let second: u64 = String::from_utf8(size()?)?
-            .split_whitespace()
-            .next()
-            .context("du printed no size")?
-            .parse()?;
-
-        ensure!(
-            second < first + first / 2,
-            "the second backup wasn't deduplicated: the repository grew from {first} KiB to \
-             {second} KiB"
-        );
-
-        let refused = restic("guessed", &["restore", "db-0/data"])
-            .expect_err("a wrong password must be rejected")
-            .to_string();
-        ensure!(refused.contains("wrong password"), "{refused}");
-
-        inside("rm /data/blob")?;
-        let restored = restic("secret", &["restore", "db-0/data"])?;
-        ensure!(restored.contains("volume/db-0/data.1 created"), "{restored}");
-        cluster.ctl(&["scale", "--no-wait", "db", "--replicas", "0"])?;
-        wait::until_ok("the volume to be unused", WAIT_TIMEOUT, || {
-            cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"]).map(drop)
-        })?;
-        cluster.ctl(&["scale", "db", "--replicas", "1", "--wait", "--timeout", "30s"])?;
-        inside("sha256sum -c /data/sum")?;
-
-        let nothing = cluster.ctl_refused(&["volume", "import", "db-0/data"], b"no volume")?;
-        ensure!(nothing.contains("import db-0/data"), "{nothing}");
-        ensure!(cluster.volumes()?.len() == 2, "{:?}", cluster.volumes()?);
 
         Ok(())
     })
