@@ -25,12 +25,13 @@ use dray_model::assignment::{
 use dray_model::ids::{Epoch, MigrationId, NodeName};
 use dray_model::image::Image;
 use dray_model::migration::{FreezeTrigger, Side};
-use dray_model::spec::{Container, NodeLossPolicy};
+use dray_model::spec::{NetworkPolicy, NodeLossPolicy};
 use dray_model::{
     DesiredState, Liveness, Migration, MigrationPhase, Node, Task, TaskPhase, Volume, VolumeDir,
+    VolumeReplica,
 };
 
-use crate::state::State;
+use crate::state::{MigrationTrigger, State};
 use crate::volume_replication::VolumeGroup;
 
 /// Maximum number of nodes to fetch a container image from that are listed for a node that lacks
@@ -117,8 +118,16 @@ fn task_assignment(
 ) -> Option<TaskAssignment> {
     let template = state.template_of(task)?;
     let image = state.image(&template.container().image);
-    let image_of = |other: &Container| {
-        Some((other.name.clone(), image_assignment(state, node, state.image(&other.image)?)))
+    let mut secondary_images = BTreeMap::new();
+    for container in template.secondary_containers() {
+        if let Some(image) = state.image(&container.image) {
+            secondary_images.insert(container.name.clone(), image_assignment(state, node, image));
+        }
+    }
+
+    let network = match state.workload(&task.id.workload) {
+        Some(workload) => state.network_policy(task.id.namespace(), &workload.spec),
+        None => NetworkPolicy::default(),
     };
 
     Some(TaskAssignment {
@@ -131,7 +140,7 @@ fn task_assignment(
         floating_ip: task.floating_ip,
         desired: task.desired,
         image: image.map(|image| image_assignment(state, node, image)),
-        secondary_images: template.secondary_containers().filter_map(image_of).collect(),
+        secondary_images,
         on_node_loss,
         lease_ms: state.epoch_grants().lease_ms(&task.id),
         restarts: task.observed.restarts,
@@ -139,10 +148,7 @@ fn task_assignment(
         volumes: state.carried_volumes(&task.id).map(volume_assignment).collect(),
         finished: state.has_exited(task),
         paused: task.paused,
-        network: state
-            .workload(&task.id.workload)
-            .map(|w| state.network_policy(task.id.namespace(), &w.spec))
-            .unwrap_or_default(),
+        network,
     })
 }
 
@@ -157,49 +163,70 @@ fn volume_assignment(volume: &Volume) -> VolumeAssignment {
 
 /// A node's volume actions: directories to remove, and replicas to send or store.
 fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> {
-    let discarded =
-        state.volumes().discarded_on(node).map(|dir| (dir.clone(), VolumeAction::Discard));
-    let copied = state.volumes().records().values().filter_map(|volume| {
-        if let Some(base) = volume.base_on(node) {
-            return Some((base.dir.clone(), VolumeAction::Base));
+    let mut actions = BTreeMap::new();
+    for dir in state.volumes().discarded_on(node) {
+        actions.insert(dir.clone(), VolumeAction::Discard);
+    }
+
+    for volume in state.volumes().records().values() {
+        if let Some((dir, action)) = volume_action(state, node, volume) {
+            actions.insert(dir.clone(), action);
         }
+    }
 
-        if let Some(retired) =
-            volume.retired_replica.as_ref().filter(|retired| retired.node == *node)
-        {
-            return Some((retired.dir.clone(), VolumeAction::Retain));
-        }
+    actions
+}
 
-        let copy = volume.replica.as_ref()?;
-        if copy.node == *node {
-            let from = volume.node.clone();
-            let size_bytes = volume.size_bytes;
-            return Some((copy.dir.clone(), VolumeAction::Keep { from, size_bytes }));
-        }
+/// Returns a node's directory of a volume, and what the node must do with it.
+fn volume_action<'v>(
+    state: &State,
+    node: &NodeName,
+    volume: &'v Volume,
+) -> Option<(&'v VolumeDir, VolumeAction)> {
+    if let Some(base) = volume.base_on(node) {
+        return Some((&base.dir, VolumeAction::Base));
+    }
+    if let Some(retired) = &volume.retired_replica
+        && retired.node == *node
+    {
+        return Some((&retired.dir, VolumeAction::Retain));
+    }
 
-        let to = state.node(&copy.node).filter(|_| volume.node == *node)?.info.peer_address;
-        let group = VolumeGroup::of(state, volume);
-        // A volume group is only sent as a whole, and an in-sync replica needs no update.
-        group.replica_node().filter(|_| !group.is_in_sync())?;
+    let replica = volume.replica.as_ref()?;
+    if replica.node == *node {
+        let keep = VolumeAction::Keep { from: volume.node.clone(), size_bytes: volume.size_bytes };
+        Some((&replica.dir, keep))
+    } else if volume.node == *node {
+        Some((&volume.dir, send_action(state, volume, replica)?))
+    } else {
+        None
+    }
+}
 
-        let every = group.policy().unwrap_or_default().interval;
-        // An empty image must never overwrite a replica.
-        let is_unused = !volume.used && volume.replicas().all(|replica| replica.at_ms.is_none());
-        let assignment = VolumeAction::Send {
-            node: copy.node.clone(),
-            to,
-            replica_dir: copy.dir.clone(),
-            interval_ms: u64::try_from(every.as_millis()).unwrap_or(u64::MAX),
-            group: group.first().dir.clone(),
-            generation: volume.generation,
-            idle: group.is_idle(),
-            unused_size_bytes: (is_unused && group.is_idle()).then_some(volume.size_bytes),
-        };
+fn send_action(state: &State, volume: &Volume, replica: &VolumeReplica) -> Option<VolumeAction> {
+    let to = state.node(&replica.node)?.info.peer_address;
 
-        Some((volume.dir.clone(), assignment))
-    });
+    // A volume group is only sent as a whole, and an in-sync replica needs no update.
+    let group = VolumeGroup::of(state, volume);
+    if group.replica_node().is_none() || group.is_in_sync() {
+        return None;
+    }
 
-    discarded.chain(copied).collect()
+    let interval = group.policy().unwrap_or_default().interval;
+    let idle = group.is_idle();
+    // An empty image must never overwrite a replica.
+    let is_unused = !volume.used && volume.replicas().all(|replica| replica.at_ms.is_none());
+
+    Some(VolumeAction::Send {
+        node: replica.node.clone(),
+        to,
+        replica_dir: replica.dir.clone(),
+        interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX),
+        group: group.first().dir.clone(),
+        generation: volume.generation,
+        idle,
+        unused_size_bytes: if is_unused && idle { Some(volume.size_bytes) } else { None },
+    })
 }
 
 /// The migrations that a node takes part in. Until the commit or abort, a migration involves both
@@ -257,15 +284,9 @@ fn migration_assignment(
         task_assignment(state, node, &incoming, migration.epoch.next(), spec.node_loss())?;
 
     // Until the commit, the volumes belong to the source, and the target updates its copies.
-    let copy = |volume: &Volume| {
-        Some(VolumeAssignment {
-            dir: volume.copy_on(&migration.target)?.clone(),
-            ..volume_assignment(volume)
-        })
-    };
-
     let volumes = if migration.is_undecided() {
-        state.carried_volumes(&task.id).filter_map(copy).collect()
+        let carried = state.carried_volumes(&task.id);
+        carried.filter_map(|volume| copy_assignment(volume, &migration.target)).collect()
     } else {
         incoming.volumes
     };
@@ -281,9 +302,14 @@ fn migration_assignment(
         freeze: freeze(state, migration),
         peer_lost: peer.liveness == Liveness::Lost,
         deadline_ms: migration.deadline_ms,
-        is_optional: crate::state::MigrationTrigger::of(migration)
-            == crate::state::MigrationTrigger::Balancer,
+        is_optional: MigrationTrigger::of(migration) == MigrationTrigger::Balancer,
     })
+}
+
+/// Describes the copy of a volume on `node`, if it has one.
+fn copy_assignment(volume: &Volume, node: &NodeName) -> Option<VolumeAssignment> {
+    let dir = volume.copy_on(node)?.clone();
+    Some(VolumeAssignment { dir, ..volume_assignment(volume) })
 }
 
 /// When a migration's source should freeze the task. Members of a migration group wait until
@@ -300,49 +326,63 @@ fn freeze(state: &State, migration: &Migration) -> FreezeTrigger {
 /// Maps the IP of each task that migrates to or from this node to the underlay IP of the node that
 /// owns the task. The node looks up routes to all other tasks on demand.
 fn routes(state: &State, here: &NodeName) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
-    let elsewhere = |task: &Task| {
-        let owner = task.node.as_ref().filter(|owner| *owner != here)?;
-        Some((task.ip, state.node(owner)?.info.underlay_ip))
-    };
-    let moving = state.migrations().values().filter(|migration| side(migration, here).is_some());
-    moving.filter_map(|migration| elsewhere(state.task(&migration.task)?)).collect()
+    let mut routes = BTreeMap::new();
+    for migration in state.migrations().values() {
+        if side(migration, here).is_some()
+            && let Some(task) = state.task(&migration.task)
+            && let Some(owner) = state.node_of(task)
+            && owner.name != *here
+        {
+            routes.insert(task.ip, owner.info.underlay_ip);
+        }
+    }
+    routes
 }
 
 /// The witness nodes: those that this node's agent queries before renewing its own leases while
 /// there is no Raft leader.
 fn peers(state: &State, here: &NodeName) -> BTreeMap<NodeName, PeerNode> {
-    let peer = |node: &Node| PeerNode {
-        peer_address: node.info.peer_address,
-        underlay_ip: node.info.underlay_ip,
-        overlay_ip: node.overlay_ip,
-    };
-
-    let members = state.witnesses().current().filter_map(|name| state.node(name));
-    let others = members.filter(|node| node.name != *here);
-    others.map(|node| (node.name.clone(), peer(node))).collect()
+    let mut peers = BTreeMap::new();
+    for name in state.witnesses().current().filter(|name| *name != here) {
+        let Some(node) = state.node(name) else { continue };
+        let peer = PeerNode {
+            peer_address: node.info.peer_address,
+            underlay_ip: node.info.underlay_ip,
+            overlay_ip: node.overlay_ip,
+        };
+        peers.insert(node.name.clone(), peer);
+    }
+    peers
 }
 
 /// The container images that a node should hold or remove. It holds those of its current and
 /// incoming tasks, plus its share of all images so that each survives a node loss.
 fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
-    let templates = state
+    let used = state
         .tasks_on(node)
         .chain(state.incoming_tasks(node))
-        .filter_map(|task| state.template_of(task));
-    let used =
-        templates.flat_map(|template| template.images()).filter_map(|image| state.image(image));
-    let former = state.superseded_images_in_use();
-    let is_needed =
-        |image: &&Image| !image.is_superseded() || former.contains(image.reference.as_str());
-    let (needed, surplus): (Vec<&Image>, Vec<&Image>) =
-        state.images().values().partition(is_needed);
-    let kept = needed.into_iter().filter(|image| state.image_keepers(image).contains(node));
+        .filter_map(|task| state.template_of(task))
+        .flat_map(|template| template.images())
+        .filter_map(|reference| state.image(reference));
 
-    let dropped = surplus.into_iter().filter(|image| image.holders.contains(node));
-    let held = used.chain(kept).map(|image| image_assignment(state, node, image));
-    let dropped = dropped
-        .map(|image| ImageAssignment { unused: true, ..image_assignment(state, node, image) });
-    held.chain(dropped).map(|image| (image.reference.clone(), image)).collect()
+    let mut images = BTreeMap::new();
+    for image in used {
+        images.insert(image.reference.clone(), image_assignment(state, node, image));
+    }
+
+    let superseded_in_use = state.superseded_images_in_use();
+    for image in state.images().values() {
+        let is_needed =
+            !image.is_superseded() || superseded_in_use.contains(image.reference.as_str());
+        if is_needed && state.image_keepers(image).contains(node) {
+            images.insert(image.reference.clone(), image_assignment(state, node, image));
+        } else if !is_needed && image.holders.contains(node) {
+            let unused = ImageAssignment { unused: true, ..image_assignment(state, node, image) };
+            images.insert(image.reference.clone(), unused);
+        }
+    }
+
+    images
 }
 
 /// Describes a container image for a node's assignment, with some nodes to fetch it from if this

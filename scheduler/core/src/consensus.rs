@@ -667,13 +667,17 @@ impl RaftReplica {
 
     fn envelopes(&self, messages: Vec<Message>) -> Vec<Envelope> {
         let Some(sender) = self.state.identity().position() else { return Vec::new() };
-        let header = |to| Header { sender, disputed: self.disputed.get(&to).copied() }.encode();
-        let envelope = |message: &Message| Envelope {
-            to: message.to,
-            bytes: [header(message.to), message.encode_to_vec()].concat(),
-            snapshot: message.get_msg_type() == MessageType::MsgSnapshot,
-        };
-        appends::merge(messages).iter().map(envelope).collect()
+
+        let mut envelopes = Vec::new();
+        for message in appends::merge(messages) {
+            let header = Header { sender, disputed: self.disputed.get(&message.to).copied() };
+            envelopes.push(Envelope {
+                to: message.to,
+                bytes: [header.encode(), message.encode_to_vec()].concat(),
+                snapshot: message.get_msg_type() == MessageType::MsgSnapshot,
+            });
+        }
+        envelopes
     }
 
     fn ticket(&mut self) -> Ticket {

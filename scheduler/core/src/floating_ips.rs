@@ -40,24 +40,43 @@ pub(crate) fn choose(
         return Ok(Some(*own));
     }
 
-    let released = &state.tables().released_floating_ips;
-    let rank = |ip: &&FloatingIp| {
-        let position = released.iter().position(|(address, _)| *address == ip.address);
-        (position.is_none_or(|position| released[position].1 != *task), position)
-    };
     let mut free = candidates.iter().filter(|ip| !holders.contains_key(&ip.address)).peekable();
     let network = free.peek().map(|ip| ip.network);
+    let best = free
+        .filter(|ip| Some(ip.network) == network)
+        .min_by_key(|ip| preference(state, task, ip.address));
 
-    free.filter(|ip| Some(ip.network) == network).min_by_key(rank).map(|ip| Some(*ip)).ok_or_else(
-        || match request {
-            FloatingIpRequest::Address(address) => {
-                format!("{address} is still in use by another task")
-            }
-            FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => {
-                "all addresses are in use".into()
-            }
-        },
-    )
+    match (best, request) {
+        (Some(ip), _) => Ok(Some(*ip)),
+        (None, FloatingIpRequest::Address(address)) => {
+            Err(format!("{address} is still in use by another task"))
+        }
+        (None, FloatingIpRequest::Auto | FloatingIpRequest::Pool(_)) => {
+            Err("all addresses are in use".into())
+        }
+    }
+}
+
+/// How much a task prefers a free address; the best sorts first. The numbers are positions in the
+/// list of released addresses.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Preference {
+    FormerlyOwn(usize),
+    Unused,
+    ReleasedByOther(usize),
+}
+
+fn preference(state: &State, task: &TaskId, address: Ipv4Addr) -> Preference {
+    for (position, (released, holder)) in state.tables().released_floating_ips.iter().enumerate() {
+        if *released == address {
+            return if holder == task {
+                Preference::FormerlyOwn(position)
+            } else {
+                Preference::ReleasedByOther(position)
+            };
+        }
+    }
+    Preference::Unused
 }
 
 /// Refuses a workload whose tasks couldn't all get a floating IP.
@@ -105,39 +124,16 @@ pub(crate) fn candidates(
     name: &WorkloadName,
     request: &FloatingIpRequest,
 ) -> Result<Vec<FloatingIp>, String> {
-    let matches = |(pool, spec): &(&str, &IpPoolSpec)| match request {
-        FloatingIpRequest::Auto => true,
-        FloatingIpRequest::Pool(wanted) => wanted == pool,
-        FloatingIpRequest::Address(address) => spec.contains(*address),
-    };
-    let pools: Vec<_> = state.ip_pools().filter(matches).map(|(_, spec)| spec).collect();
-
+    let mut pools = requested_pools(state, request)?;
+    pools.retain(|pool| pool.allows(name.namespace()));
     if pools.is_empty() {
-        return Err(match request {
-            FloatingIpRequest::Auto => "the cluster has no IpPool; see docs/floating-ips.md".into(),
-            FloatingIpRequest::Pool(pool) => {
-                format!("IpPool {pool} not found; see `clusterctl get ippools`")
-            }
-            FloatingIpRequest::Address(address) => {
-                format!("{address} is in no IpPool; see `clusterctl get ippools`")
-            }
-        });
-    }
-
-    let mut allowed: Vec<_> =
-        pools.into_iter().filter(|pool| pool.allows(name.namespace())).collect();
-    if allowed.is_empty() {
         return Err(format!("the IpPool's `namespaces` don't include {}", name.namespace()));
     }
-
-    let is_open = |node: &dray_model::Node, pool: &IpPoolSpec| {
-        node.is_schedulable() && node.info.capabilities.is_on(pool.network)
-    };
-    allowed.sort_by_cached_key(|pool| !state.nodes().values().any(|node| is_open(node, pool)));
+    pools.sort_by_cached_key(|pool| !has_schedulable_node(state, pool));
 
     let reserved: BTreeMap<_, _> =
         state.claimed_addresses().filter(|(_, other)| *other != name).collect();
-    let all = allowed
+    let all = pools
         .iter()
         .flat_map(|pool| pool.hosts().map(|address| FloatingIp { address, network: pool.network }));
     let FloatingIpRequest::Address(wanted) = request else {
@@ -150,31 +146,47 @@ pub(crate) fn candidates(
     }
 }
 
+/// Returns the pools that match a request, of which there must be one.
+fn requested_pools<'a>(
+    state: &'a State,
+    request: &FloatingIpRequest,
+) -> Result<Vec<&'a IpPoolSpec>, String> {
+    let mut pools = Vec::new();
+    for (name, pool) in state.ip_pools() {
+        let matches = match request {
+            FloatingIpRequest::Auto => true,
+            FloatingIpRequest::Pool(wanted) => wanted == name,
+            FloatingIpRequest::Address(address) => pool.contains(*address),
+        };
+        if matches {
+            pools.push(pool);
+        }
+    }
+    if !pools.is_empty() {
+        return Ok(pools);
+    }
+
+    Err(match request {
+        FloatingIpRequest::Auto => "the cluster has no IpPool; see docs/floating-ips.md".into(),
+        FloatingIpRequest::Pool(pool) => {
+            format!("IpPool {pool} not found; see `clusterctl get ippools`")
+        }
+        FloatingIpRequest::Address(address) => {
+            format!("{address} is in no IpPool; see `clusterctl get ippools`")
+        }
+    })
+}
+
+fn has_schedulable_node(state: &State, pool: &IpPoolSpec) -> bool {
+    state
+        .nodes()
+        .values()
+        .any(|node| node.is_schedulable() && node.info.capabilities.is_on(pool.network))
+}
+
 /// Refuses a pool that overlaps other addresses of the cluster, or whose network no node is on.
 pub(crate) fn check_pool(state: &State, name: &str, pool: &IpPoolSpec) -> Result<(), Refusal> {
-    let ranges = [("tasks'", state.cidr()), ("service IPs'", state.cidr().services())];
-    let ranges =
-        ranges.into_iter().filter(|(_, range)| pool.overlaps(Ipv4Net::from(*range).into()));
-    let others = state.ip_pools().filter(|(other, _)| *other != name);
-    let others =
-        others.filter(|(_, other)| other.addresses.iter().any(|range| pool.overlaps(*range)));
-    let nodes = state.nodes().values();
-    let nodes = nodes
-        .flat_map(|node| node.info.addresses().map(|address| (address, node.name.to_string())));
-
-    let schedulers =
-        state.members().current().iter().filter_map(|(id, member)| match member.address.ip() {
-            IpAddr::V4(address) => Some((address, format!("scheduler {id}"))),
-            IpAddr::V6(_) => None,
-        });
-    let machines = nodes.chain(schedulers).filter(|(address, _)| pool.contains(*address));
-
-    let mut problems = (ranges.map(|(whose, range)| format!("overlaps the {whose} range {range}")))
-        .chain(others.map(|(other, _)| format!("overlaps IpPool {other}")))
-        .chain(
-            machines.map(|(address, owner)| format!("contains {address}, the address of {owner}")),
-        );
-    if let Some(problem) = problems.next() {
+    if let Some(problem) = overlap(state, name, pool) {
         return Err(Refusal::invalid("spec.addresses", problem));
     }
 
@@ -193,6 +205,37 @@ pub(crate) fn check_pool(state: &State, name: &str, pool: &IpPoolSpec) -> Result
     ))
 }
 
+/// Describes the first of the cluster's other addresses that a pool overlaps.
+fn overlap(state: &State, name: &str, pool: &IpPoolSpec) -> Option<String> {
+    for (whose, range) in [("tasks'", state.cidr()), ("service IPs'", state.cidr().services())] {
+        if pool.overlaps(Ipv4Net::from(range).into()) {
+            return Some(format!("overlaps the {whose} range {range}"));
+        }
+    }
+
+    for (other, spec) in state.ip_pools() {
+        if other != name && spec.addresses.iter().any(|range| pool.overlaps(*range)) {
+            return Some(format!("overlaps IpPool {other}"));
+        }
+    }
+
+    for node in state.nodes().values() {
+        if let Some(address) = node.info.addresses().find(|address| pool.contains(*address)) {
+            return Some(format!("contains {address}, the address of {}", node.name));
+        }
+    }
+
+    for (id, member) in state.members().current() {
+        if let IpAddr::V4(address) = member.address.ip()
+            && pool.contains(address)
+        {
+            return Some(format!("contains {address}, the address of scheduler {id}"));
+        }
+    }
+
+    None
+}
+
 /// Refuses to change or delete a pool in a way that takes an address from a task or a workload.
 pub(crate) fn check_keeps_addresses(
     state: &State,
@@ -200,23 +243,23 @@ pub(crate) fn check_keeps_addresses(
     new: Option<&IpPoolSpec>,
 ) -> Result<(), Refusal> {
     let held = holders(state).into_iter().map(|(address, task)| (address, &task.workload));
-    let is_kept = |address, user: &WorkloadName| {
-        new.is_some_and(|new| {
-            new.contains(address) && new.network == old.network && new.allows(user.namespace())
-        })
-    };
 
-    match held
-        .chain(state.claimed_addresses())
-        .find(|(address, user)| old.contains(*address) && !is_kept(*address, user))
-    {
-        Some((address, user)) => {
+    for (address, user) in held.chain(state.claimed_addresses()) {
+        if !old.contains(address) {
+            continue;
+        }
+
+        let is_kept = new.is_some_and(|new| {
+            new.contains(address) && new.network == old.network && new.allows(user.namespace())
+        });
+        if !is_kept {
             let problem =
                 format!("{address} is in use by workload {user}; change its `floatingIP` first");
-            Err(Refusal::invalid("spec.addresses", problem))
+            return Err(Refusal::invalid("spec.addresses", problem));
         }
-        None => Ok(()),
     }
+
+    Ok(())
 }
 
 #[cfg(test)]

@@ -343,30 +343,41 @@ impl LivenessTracker {
 
     /// The ready nodes from which no heartbeat has arrived within half a lease.
     pub fn silent(&self, state: &State, now_ms: u64) -> BTreeSet<NodeName> {
-        let is_heard = |node: &&Node| {
-            self.age_ms(&node.name, now_ms).is_some_and(|age_ms| age_ms < self.timing.lease_ms / 2)
-        };
-        state.ready_nodes().filter(|node| !is_heard(node)).map(|node| node.name.clone()).collect()
+        let mut silent = BTreeSet::new();
+        for node in state.ready_nodes() {
+            if self
+                .age_ms(&node.name, now_ms)
+                .is_none_or(|age_ms| age_ms >= self.timing.lease_ms / 2)
+            {
+                silent.insert(node.name.clone());
+            }
+        }
+        silent
     }
 
     /// Returns the commands that mark nodes as silent (missing heartbeats) or no longer silent.
     /// Users thus see a warning before a node's lease expires and its tasks are frozen.
     pub fn silence_changes(&self, state: &State, now_ms: u64) -> Vec<Op> {
-        let change = |node: &Node| {
-            let session = self.sessions.get(&node.name).filter(|session| !session.lost)?;
+        let mut changes = Vec::new();
+        for node in state.ready_nodes() {
+            let Some(session) = self.sessions.get(&node.name) else { continue };
+            if session.lost {
+                continue;
+            }
+
             let is_late =
                 now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.lease_ms / 4 * 3;
             // A silent node stays silent across an election until the new leader hears from it.
             let silent = is_late || (node.silent && session.since_ms.is_none());
-
-            (silent != node.silent).then(|| Op::RecordSilence {
-                node: node.name.clone(),
-                session: session.number,
-                silent,
-            })
-        };
-
-        state.ready_nodes().filter_map(change).collect()
+            if silent != node.silent {
+                changes.push(Op::RecordSilence {
+                    node: node.name.clone(),
+                    session: session.number,
+                    silent,
+                });
+            }
+        }
+        changes
     }
 
     /// Time since this leader last had a heartbeat from a node. `None` if it never did, or if it

@@ -285,66 +285,90 @@ fn status(
     seen: &Observation,
     now_ms: u64,
 ) -> StepStatus {
-    let elapsed = Duration::from_millis(now_ms.saturating_sub(running.since_ms));
     let name = &node.name;
     let spec = &running.spec;
-    // Each step after this one may take the machine down.
-    let if_safe = || {
-        quorum_blocker(state, spec, node, seen)
-            .map_or_else(|| drained(state, node), StepStatus::Blocked)
-    };
 
-    let or_hazard = |message| hazard(state, spec, node, seen).unwrap_or(message);
-    match (running.step, &seen.answer) {
-        (MaintenanceStep::Waiting, _) => blocker(state, spec, node, seen)
-            .map_or(StepStatus::Done, |why| blocked(state, node, why)),
-        (MaintenanceStep::Recovering, _) => {
+    match running.step {
+        MaintenanceStep::Waiting => match blocker(state, spec, node, seen) {
+            Some(why) => blocked(state, node, why),
+            None => StepStatus::Done,
+        },
+        MaintenanceStep::Recovering => {
             unhealthy(state, node, seen, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
         }
-        (MaintenanceStep::Returning, _) => {
+        MaintenanceStep::Returning => {
             degraded(state, running, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
         }
-        (MaintenanceStep::Rebooting, _) if node.info.boot_id != running.boot_id => StepStatus::Done,
-        _ if !node.draining => StepStatus::Failed(format!("{name} was uncordoned")),
-        (MaintenanceStep::Draining, _) => drained(state, node),
-        (_, Some(AgentAnswer::Failed(why))) => StepStatus::Failed(format!("on {name}: {why}")),
-        (MaintenanceStep::Rebooting, _) => {
-            StepStatus::Waiting(or_hazard(format!("waiting for {name} to boot")))
+        MaintenanceStep::Rebooting if node.info.boot_id != running.boot_id => StepStatus::Done,
+
+        // The remaining steps need a drained node.
+        MaintenanceStep::Draining
+        | MaintenanceStep::Rebooting
+        | MaintenanceStep::Connections
+        | MaintenanceStep::Command
+            if !node.draining =>
+        {
+            StepStatus::Failed(format!("{name} was uncordoned"))
         }
-        (MaintenanceStep::Connections, None) => {
-            StepStatus::Blocked(format!("{name} doesn't respond"))
+        MaintenanceStep::Draining => drained(state, node),
+        MaintenanceStep::Rebooting => {
+            if let Some(AgentAnswer::Failed(why)) = &seen.answer {
+                return StepStatus::Failed(format!("on {name}: {why}"));
+            }
+            let hazard = hazard(state, spec, node, seen);
+            StepStatus::Waiting(hazard.unwrap_or_else(|| format!("waiting for {name} to boot")))
         }
-        (MaintenanceStep::Command, None) => {
-            StepStatus::Waiting(or_hazard(format!("{name} doesn't respond")))
+        MaintenanceStep::Connections | MaintenanceStep::Command => {
+            status_from_answer(state, running, node, seen, now_ms)
         }
-        (_, Some(AgentAnswer::HookPending(task))) => {
+    }
+}
+
+/// Returns the status of a step that the node's agent performs: the wait for connections to close,
+/// or the command.
+fn status_from_answer(
+    state: &State,
+    running: &Maintenance,
+    node: &Node,
+    seen: &Observation,
+    now_ms: u64,
+) -> StepStatus {
+    let name = &node.name;
+    let spec = &running.spec;
+    let awaits_connections = running.step == MaintenanceStep::Connections;
+    let elapsed = Duration::from_millis(now_ms.saturating_sub(running.since_ms));
+    let has_timed_out = elapsed >= spec.connections_timeout;
+
+    let Some(answer) = &seen.answer else {
+        let message = format!("{name} doesn't respond");
+        if awaits_connections {
+            return StepStatus::Blocked(message);
+        }
+        return StepStatus::Waiting(hazard(state, spec, node, seen).unwrap_or(message));
+    };
+
+    match answer {
+        AgentAnswer::Failed(why) => StepStatus::Failed(format!("on {name}: {why}")),
+        AgentAnswer::HookPending(task) => {
             let message = format!("the hook hasn't moved the floating IP of {task} yet");
-            if elapsed >= spec.connections_timeout {
+            if has_timed_out {
                 StepStatus::Failed(format!("{message}; see `clusterctl get events`, and resume"))
             } else {
                 StepStatus::Waiting(message)
             }
         }
-        (MaintenanceStep::Connections, Some(AgentAnswer::Busy(_)))
-            if elapsed >= spec.connections_timeout && spec.cut_connections =>
-        {
-            if_safe()
+        AgentAnswer::Busy(what) if !(awaits_connections && has_timed_out) => {
+            StepStatus::Waiting(what.clone())
         }
-        (MaintenanceStep::Connections, Some(AgentAnswer::Busy(left)))
-            if elapsed >= spec.connections_timeout =>
-        {
-            StepStatus::Failed(format!(
-                "{left}; resume to wait longer, or cancel and start again with --cut-connections \
-                 (docs/maintenance.md)"
-            ))
-        }
-        (
-            MaintenanceStep::Connections | MaintenanceStep::Command,
-            Some(AgentAnswer::Busy(what)),
-        ) => StepStatus::Waiting(what.clone()),
-        (MaintenanceStep::Connections | MaintenanceStep::Command, Some(AgentAnswer::Done)) => {
-            if_safe()
-        }
+        AgentAnswer::Busy(left) if !spec.cut_connections => StepStatus::Failed(format!(
+            "{left}; resume to wait longer, or cancel and start again with --cut-connections \
+             (docs/maintenance.md)"
+        )),
+        // The next step may take the machine down.
+        AgentAnswer::Busy(_) | AgentAnswer::Done => match quorum_blocker(state, spec, node, seen) {
+            Some(why) => StepStatus::Blocked(why),
+            None => drained(state, node),
+        },
     }
 }
 
@@ -423,12 +447,11 @@ fn unhealthy(state: &State, node: &Node, seen: &Observation, now_ms: u64) -> Opt
 
 /// Returns what a machine's turn has weakened, so that the next must wait.
 fn degraded(state: &State, running: &Maintenance, now_ms: u64) -> Option<String> {
-    let is_rebuilding = |group: &VolumeGroup<'_>| {
+    for group in VolumeGroup::all(state) {
         let volume = group.first();
-        volume.retired_replica.is_some() && state.is_ready(&volume.node)
-    };
-    if let Some(group) = VolumeGroup::all(state).find(is_rebuilding) {
-        return Some(format!("waiting for the new replica of volume {}", group.first().id));
+        if volume.retired_replica.is_some() && state.is_ready(&volume.node) {
+            return Some(format!("waiting for the new replica of volume {}", volume.id));
+        }
     }
 
     unsteady(state, running.drained.iter().filter_map(|id| state.task(id)), now_ms)

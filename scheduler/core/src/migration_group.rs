@@ -10,9 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
-use dray_model::migration::MigrationParams;
 use dray_model::spec::OnTimeout;
-use dray_model::{Migration, MigrationPhase, Task};
+use dray_model::{Migration, MigrationPhase, Node, Task};
 
 use crate::refusal::Refusal;
 use crate::state::{MigrationTrigger, State};
@@ -160,11 +159,10 @@ pub(crate) fn may_be_forced<'a>(
     state: &State,
     members: impl IntoIterator<Item = &'a Migration>,
 ) -> bool {
-    let forcible = |params: &MigrationParams| match params.on_timeout {
+    members.into_iter().all(|migration| match migration.params.on_timeout {
         OnTimeout::Cancel => false,
-        OnTimeout::Force | OnTimeout::PostCopy => true,
-    };
-    members.into_iter().all(|m| is_copying(state, m) && forcible(&m.params))
+        OnTimeout::Force | OnTimeout::PostCopy => is_copying(state, migration),
+    })
 }
 
 /// Whether progress restarts a migration's timeout.
@@ -185,27 +183,30 @@ const DRAIN_ATTEMPTS_MAX: usize = 3;
 /// Returns a refusal if the current drain has used up its attempts to migrate the task.
 pub(crate) fn drain_retries_exhausted(state: &State, task: &Task) -> Option<Refusal> {
     let node = state.node_of(task).filter(|node| node.draining)?;
-    let by_drain = |m: &&Migration| {
-        m.task == task.id
-            && m.source == node.name
-            && MigrationTrigger::of(m) == MigrationTrigger::Drain
-    };
-    let failed = |m: &&Migration| {
-        m.phase == MigrationPhase::Aborted
-            && m.history.first().is_some_and(|begun| begun.at_ms >= node.draining_since_ms)
-    };
-    let failed: Vec<&Migration> =
-        state.migrations().values().filter(by_drain).filter(failed).collect();
-    let last = failed.last().filter(|_| failed.len() >= DRAIN_ATTEMPTS_MAX)?;
-    let failure =
-        last.failure.as_deref().unwrap_or_default().lines().next().unwrap_or_default().to_owned();
+    let failed: Vec<&Migration> = state
+        .migrations()
+        .values()
+        .filter(|migration| migration.task == task.id && has_failed_in_drain(migration, node))
+        .collect();
+    if failed.len() < DRAIN_ATTEMPTS_MAX {
+        return None;
+    }
 
+    let failure = failed.last()?.failure.as_deref().unwrap_or_default();
     Some(Refusal::DrainRetriesExhausted {
         task: task.id.clone(),
         node: node.name.clone(),
         tries: failed.len(),
-        failure,
+        failure: failure.lines().next().unwrap_or_default().to_owned(),
     })
+}
+
+/// Whether a migration is a failed attempt of a node's current drain.
+fn has_failed_in_drain(migration: &Migration, node: &Node) -> bool {
+    migration.source == node.name
+        && MigrationTrigger::of(migration) == MigrationTrigger::Drain
+        && migration.phase == MigrationPhase::Aborted
+        && migration.history.first().is_some_and(|start| start.at_ms >= node.draining_since_ms)
 }
 
 /// The task's migrations that were aborted after `since_ms`.

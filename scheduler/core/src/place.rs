@@ -146,24 +146,28 @@ impl TaskRequirements {
         spec: &WorkloadSpec,
         start: &StartSource<'_>,
     ) -> TaskRequirements {
-        let source = start.checkpoint().map(|checkpoint| required_capabilities(state, checkpoint));
-        let restore = source.map(|source| RestoreRequirements { source, precopy: false });
-        let with_volumes = || volume_node(state, task, spec).filter(|_| restore.is_none());
-        let pinned = daemon_node(state, task).or_else(with_volumes);
+        let restore = start.checkpoint().map(|checkpoint| RestoreRequirements {
+            source: required_capabilities(state, checkpoint),
+            precopy: false,
+        });
 
-        let there = |name: &str| {
-            // A checkpoint brings its own volumes, so existing ones don't count.
-            let mut there =
-                state.volumes().of_slot(task).filter(|_| pinned.is_some() && restore.is_none());
-            there.find(|volume| volume.id.name == name).map_or(0, |volume| volume.reserved_bytes)
+        // A checkpoint brings its own volumes, so existing ones don't count.
+        let keeps_volumes = restore.is_none();
+        let mut pinned = daemon_node(state, task);
+        if pinned.is_none() && keeps_volumes {
+            pinned = volume_node(state, task, spec);
+        }
+
+        let volume_bytes = if pinned.is_some() && keeps_volumes {
+            extra_volume_bytes(&spec.template, |name| reserved_bytes(state, task, name))
+        } else {
+            extra_volume_bytes(&spec.template, |_| 0)
         };
-        let amounts = effective_requests(&spec.template)
-            .plus(disk(extra_volume_bytes(&spec.template, there)));
 
         TaskRequirements {
             leftovers: leftovers(state, task),
             restore,
-            amounts,
+            amounts: effective_requests(&spec.template).plus(disk(volume_bytes)),
             pinned,
             floating_ip: floating_ips::choose(state, task, spec),
             firewall: state.network_policy(task.namespace(), spec).needs_firewall(),
@@ -209,6 +213,12 @@ impl TaskRequirements {
     }
 }
 
+/// Returns the disk capacity that a task's existing volume of this name reserves.
+fn reserved_bytes(state: &State, task: &TaskId, name: &str) -> u64 {
+    let volume = state.volumes().of_slot(task).find(|volume| volume.id.name == name);
+    volume.map_or(0, |volume| volume.reserved_bytes)
+}
+
 /// Returns the disk space that a template's volumes need beyond what each already has reserved.
 fn extra_volume_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
     let volumes = template.volumes();
@@ -221,12 +231,20 @@ fn extra_volume_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
 /// let the task start elsewhere without them. A task with replicated volumes never starts empty: it
 /// waits for a failover or for the node.
 fn volume_node(state: &State, task: &TaskId, spec: &WorkloadSpec) -> Option<PinnedNode> {
-    let volume = state.volumes().of_slot(task).next().filter(|_| spec.template.has_volumes())?;
+    if !spec.template.has_volumes() {
+        return None;
+    }
+    let volume = state.volumes().of_slot(task).next()?;
+
     let is_lost = !state.is_ready(&volume.node);
-    let is_chosen = spec.on_node_loss.is_some_and(NodeLossPolicy::is_leased);
-    let has_replica = VolumeGroup::of(state, volume).complete_replica().is_some();
-    let goes_on = is_lost && is_chosen && !has_replica && spec.template.replication().is_none();
-    (!goes_on).then(|| PinnedNode { node: volume.node.clone(), volume: Some(volume.id.clone()) })
+    let may_restart = spec.on_node_loss.is_some_and(NodeLossPolicy::is_leased);
+    let is_replicated = spec.template.replication().is_some()
+        || VolumeGroup::of(state, volume).complete_replica().is_some();
+    if is_lost && may_restart && !is_replicated {
+        return None;
+    }
+
+    Some(PinnedNode { node: volume.node.clone(), volume: Some(volume.id.clone()) })
 }
 
 /// Returns the node that a daemon task is pinned to.
@@ -235,12 +253,18 @@ fn daemon_node(state: &State, task: &TaskId) -> Option<PinnedNode> {
     Some(PinnedNode { node: node.clone(), volume: None })
 }
 
+/// Returns the committed migrations of a task whose source has yet to clean up, each with that
+/// source.
 fn leftovers(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
-    let left = |m: &&Migration| {
-        let decided = MigrationPhase::Committed <= m.phase && m.phase < MigrationPhase::Cleaned;
-        m.task == *task && decided && !state.is_cleaned(m.id)
-    };
-    state.migrations().values().filter(left).map(|m| (m.source.clone(), m.id)).collect()
+    let committed = MigrationPhase::Committed..MigrationPhase::Cleaned;
+
+    state
+        .migrations()
+        .values()
+        .filter(|migration| migration.task == *task && committed.contains(&migration.phase))
+        .filter(|migration| !state.is_cleaned(migration.id))
+        .map(|migration| (migration.source.clone(), migration.id))
+        .collect()
 }
 
 /// Checks whether a node can run a task, given the node's `free` resources. This is the part of

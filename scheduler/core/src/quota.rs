@@ -47,10 +47,11 @@ pub fn requested(state: &State, namespace: &str) -> ResourceAmounts {
 
 /// Returns what counts against each of a quota's limits, by the limit's field.
 pub fn used(state: &State, namespace: &str, quota: &Quota) -> BTreeMap<String, String> {
-    let entry = |(sum, _): (Sum<'_>, u64)| {
-        (sum.to_string(), sum.format(sum.of_namespace(state, namespace)))
-    };
-    limited_sums(quota).into_iter().map(entry).collect()
+    let mut used = BTreeMap::new();
+    for (sum, _limit) in limited_sums(quota) {
+        used.insert(sum.to_string(), sum.format(sum.of_namespace(state, namespace)));
+    }
+    used
 }
 
 /// Refuses a change that takes a namespace over its quota, or further over it.
@@ -74,19 +75,21 @@ pub(crate) fn check(before: &State, after: &State, namespace: &str) -> Result<()
 pub(crate) fn needs_new_tasks(state: &State, old: &Workload, new: &Template) -> bool {
     let Some(spec) = state.namespace_spec(old.name.namespace()) else { return false };
 
-    let is_lowered = |resource: Resource| {
-        let limit =
-            |container: &Container| resource.of(container.resources.limits).unwrap_or(u64::MAX);
-        old.spec
-            .template
-            .containers
-            .iter()
-            .zip(&new.containers)
-            .any(|(old, new)| limit(new) < limit(old))
-    };
-    [Resource::Memory, Resource::Pids]
-        .into_iter()
-        .any(|resource| resource.of(spec.quota.limits).is_some() && is_lowered(resource))
+    for resource in [Resource::Memory, Resource::Pids] {
+        if resource.of(spec.quota.limits).is_none() {
+            continue;
+        }
+
+        for (before, after) in old.spec.template.containers.iter().zip(&new.containers) {
+            let limit_before = resource.of(before.resources.limits).unwrap_or(u64::MAX);
+            let limit_after = resource.of(after.resources.limits).unwrap_or(u64::MAX);
+            if limit_after < limit_before {
+                return true;
+            }
+        }
+    }
+
+    false
 }
 
 fn limited_sums(quota: &Quota) -> Vec<(Sum<'_>, u64)> {
@@ -106,20 +109,24 @@ impl Sum<'_> {
     /// Finds a workload with additional containers that would use a resource without adding to this
     /// sum.
     fn uncounted_problem(self, before: &State, after: &State, namespace: &str) -> Option<String> {
-        let has_more = |new: &&Workload| {
+        for new in after.workloads_in(namespace) {
             let uncounted = self.uncounted_containers(after, new);
-            let old = || {
-                before.workload(&new.name).map_or(0, |old| self.uncounted_containers(before, old))
-            };
-            uncounted > 0 && uncounted > old()
-        };
+            if uncounted == 0 {
+                continue;
+            }
 
-        let name = &after.workloads_in(namespace).find(has_more)?.name;
-        Some(format!(
-            "every container of workload {name} needs {}; a container that is applied without \
-             gets the namespace's `defaultLimits`, if it has any",
-            self.requirement()
-        ))
+            let name = &new.name;
+            let old = before.workload(name);
+            if old.is_none_or(|old| uncounted > self.uncounted_containers(before, old)) {
+                return Some(format!(
+                    "every container of workload {name} needs {}; a container that is applied \
+                     without gets the namespace's `defaultLimits`, if it has any",
+                    self.requirement()
+                ));
+            }
+        }
+
+        None
     }
 
     fn excess_problem(
@@ -129,15 +136,10 @@ impl Sum<'_> {
         namespace: &str,
         limit: u64,
     ) -> Option<String> {
-        let rise_beyond = |limit: u64, measure: fn(Self, &State, &str) -> u64| {
-            let new = measure(self, after, namespace);
-            let old = (new > limit).then(|| measure(self, before, namespace))?;
-            (new > old).then(|| {
-                format!("{self} would rise from {} to {}", self.format(old), self.format(new))
-            })
-        };
-
-        if let Some(rise) = rise_beyond(limit, Sum::of_namespace) {
+        let total = self.of_namespace(after, namespace);
+        if total > limit
+            && let Some(rise) = self.rise(self.of_namespace(before, namespace), total)
+        {
             return Some(format!(
                 "{rise}, but the quota is {}; request less, or have an operator of the whole \
                  cluster raise the quota",
@@ -145,11 +147,25 @@ impl Sum<'_> {
             ));
         }
 
-        let rise = rise_beyond(limit.saturating_mul(WITH_STOPPING_FACTOR), Sum::with_stopping)?;
-        Some(format!(
-            "with the tasks that are stopping, {rise}, which is more than twice the quota; retry \
-             once they have stopped"
-        ))
+        let total = self.with_stopping(after, namespace);
+        if total > limit.saturating_mul(WITH_STOPPING_FACTOR)
+            && let Some(rise) = self.rise(self.with_stopping(before, namespace), total)
+        {
+            return Some(format!(
+                "with the tasks that are stopping, {rise}, which is more than twice the quota; \
+                 retry once they have stopped"
+            ));
+        }
+
+        None
+    }
+
+    /// Describes a change of this sum, if it is an increase.
+    fn rise(self, old: u64, new: u64) -> Option<String> {
+        if new <= old {
+            return None;
+        }
+        Some(format!("{self} would rise from {} to {}", self.format(old), self.format(new)))
     }
 
     /// Like [`Sum::of_namespace`], but also counts surplus tasks until they have stopped.
@@ -159,11 +175,12 @@ impl Sum<'_> {
             return 0;
         }
 
-        let of_workload = |workload| {
+        let mut total: u64 = 0;
+        for workload in state.workloads_in(namespace) {
             let running = sum_of_live_tasks(state, workload, |template| self.of_task(template));
-            running.max(self.of_workload(state, workload))
-        };
-        state.workloads_in(namespace).map(of_workload).fold(0, u64::saturating_add)
+            total = total.saturating_add(running.max(self.of_workload(state, workload)));
+        }
+        total
     }
 
     fn of_namespace(self, state: &State, namespace: &str) -> u64 {
@@ -209,14 +226,7 @@ impl Sum<'_> {
             Sum::Requests(Resource::Cpu) => effective_requests(template).cpu_millis,
             Sum::Requests(Resource::Memory) => effective_requests(template).memory_bytes,
             Sum::Requests(Resource::Pids) => effective_requests(template).pids,
-            Sum::Limits(resource) => {
-                let limits = |is_init| {
-                    let containers =
-                        template.containers.iter().filter(move |one| one.is_init == is_init);
-                    containers.filter_map(|one| resource.of(one.resources.limits))
-                };
-                limits(true).fold(limits(false).sum(), u64::max)
-            }
+            Sum::Limits(resource) => effective_limit(template, resource),
             Sum::Counted(name) => template.counted_resources.get(name).copied().unwrap_or(0),
             Sum::Disk => {
                 template.volumes().map(|volume| volume.size.0).fold(0, u64::saturating_add)
@@ -226,18 +236,24 @@ impl Sum<'_> {
 
     /// Counts the containers of all tasks that would use a resource without adding to this sum.
     fn uncounted_containers(self, state: &State, workload: &Workload) -> u64 {
-        let is_uncounted = |Container { resources, .. }: &&Container| match self {
+        let wanted = concurrent_tasks(workload) * self.uncounted_in(&workload.spec.template);
+        let running = sum_of_live_tasks(state, workload, |template| self.uncounted_in(template));
+        wanted.max(running)
+    }
+
+    fn uncounted_in(self, template: &Template) -> u64 {
+        template.containers.iter().filter(|container| self.misses(container)).count() as u64
+    }
+
+    /// Whether a container can use a resource without adding to this sum.
+    fn misses(self, Container { resources, .. }: &Container) -> bool {
+        match self {
             Sum::Requests(Resource::Pids) | Sum::Counted(_) | Sum::Disk => false,
             Sum::Requests(resource) => {
-                resource.of(resources.requests).or(resource.of(resources.limits)).is_none()
+                resource.of(resources.requests).is_none() && resource.of(resources.limits).is_none()
             }
             Sum::Limits(resource) => resource.of(resources.limits).is_none(),
-        };
-        let of_task =
-            |template: &Template| template.containers.iter().filter(is_uncounted).count() as u64;
-
-        let wanted = concurrent_tasks(workload) * of_task(&workload.spec.template);
-        wanted.max(sum_of_live_tasks(state, workload, of_task))
+        }
     }
 
     fn requirement(self) -> String {
@@ -308,17 +324,38 @@ fn sum_of_live_tasks(
     templates.map(|template| measure(template)).fold(0, u64::saturating_add)
 }
 
+/// Returns the sum of the limits of the containers that run together, or the largest limit of an
+/// init container if that is higher.
+fn effective_limit(template: &Template, resource: Resource) -> u64 {
+    let mut together = 0;
+    let mut largest_init = 0;
+    for container in &template.containers {
+        let limit = resource.of(container.resources.limits).unwrap_or(0);
+        if container.is_init {
+            largest_init = limit.max(largest_init);
+        } else {
+            together += limit;
+        }
+    }
+
+    u64::max(together, largest_init)
+}
+
 /// Returns how many bytes of a volume its workload's request includes.
 fn counted_with_workload(state: &State, volume: &Volume) -> Option<u64> {
     let slot = &volume.id.task;
+    let owner = state.workload(&slot.workload)?;
+
     // A restore from a checkpoint detaches the volume, and creates another.
-    let replaces = |task: &Task| {
+    let is_replaced = state.task(slot).is_some_and(|task| {
         task.restore.is_some() && (task.desired != DesiredState::Run || state.is_vacant(task))
-    };
-    let owner =
-        state.workload(&slot.workload).filter(|_| !state.task(slot).is_some_and(replaces))?;
+    });
+    if is_replaced || !counts_slot(owner, slot.slot) {
+        return None;
+    }
+
     let mount = owner.spec.template.volumes().find(|mount| mount.name == volume.id.name)?;
-    counts_slot(owner, slot.slot).then_some(mount.size.0)
+    Some(mount.size.0)
 }
 
 fn counts_slot(workload: &Workload, slot: u32) -> bool {

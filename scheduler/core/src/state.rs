@@ -428,12 +428,19 @@ impl State {
     /// Whether a deleted node's record can be removed: the node is lost and no migration still
     /// depends on it.
     pub(crate) fn is_removable(&self, node: &Node) -> bool {
-        let open = |m: &Migration| match m.is_undecided() {
-            true => m.source == node.name || m.target == node.name,
-            // The post-copy target has yet to report that the remaining memory is lost.
-            false => m.source == node.name && m.is_postcopy_pending(),
-        };
-        node.deleting && node.liveness == Liveness::Lost && !self.migrations().values().any(open)
+        if !node.deleting || node.liveness != Liveness::Lost {
+            return false;
+        }
+
+        let is_involved = self.migrations().values().any(|migration| {
+            if migration.is_undecided() {
+                migration.source == node.name || migration.target == node.name
+            } else {
+                // The post-copy target has yet to report that the remaining memory is lost.
+                migration.source == node.name && migration.is_postcopy_pending()
+            }
+        });
+        !is_involved
     }
 
     /// Returns each task's fencing epoch (a token that changes whenever a node gets the right to
@@ -565,10 +572,14 @@ impl State {
     /// workload wants that task or a node may still run it. A pending task counts too, because it
     /// relies on the data.
     pub fn user_of_volume<'v>(&self, volume: &'v Volume) -> Option<&'v TaskId> {
+        if volume.id.is_detached() {
+            return None;
+        }
+
         let slot = &volume.id.task;
-        let wanted = self.is_wanted(slot);
-        let runs = || self.task(slot).is_some_and(|task| !self.is_vacant(task));
-        Some(slot).filter(|_| !volume.id.is_detached() && (wanted || runs()))
+        let is_used =
+            self.is_wanted(slot) || self.task(slot).is_some_and(|task| !self.is_vacant(task));
+        if is_used { Some(slot) } else { None }
     }
 
     /// Returns the nodes designated to store a checkpoint for redundancy, whether or not their

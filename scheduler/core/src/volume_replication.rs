@@ -133,11 +133,10 @@ impl<'a> VolumeGroup<'a> {
     /// Finds a complete replica of the volume group: one node has copies of all its volumes from
     /// the same point in time. Returns the first volume's copy.
     pub fn complete_replica(&self) -> Option<&'a VolumeReplica> {
-        let is_complete = |replica: &&VolumeReplica| {
+        self.first().replicas().find(|replica| {
             replica.at_ms.is_some()
                 && self.volumes().all(|volume| counterpart(volume, replica).is_some())
-        };
-        self.first().replicas().find(is_complete)
+        })
     }
 
     /// Whether every volume in the volume group has a replica, on the same node, that lacks no

@@ -77,41 +77,50 @@ impl State {
     /// knows as working.
     pub fn missing_nodes(&self) -> BTreeSet<NodeName> {
         let Some(hold) = self.identity().hold() else { return BTreeSet::new() };
-        let ahead = hold.reports.iter().filter(|(node, _)| hold.nodes.contains_key(*node));
-        let mentioned = ahead.flat_map(|(_, report)| {
-            let Assignment { peers, migrations, volumes, .. } = &report.assignment;
-            let replication = volumes.values().filter_map(|action| match action {
-                VolumeAction::Send { node, .. } | VolumeAction::Keep { from: node, .. } => {
-                    Some(node)
-                }
-                VolumeAction::Discard | VolumeAction::Retain | VolumeAction::Base => None,
-            });
 
-            peers
-                .keys()
-                .chain(migrations.values().map(|migration| &migration.peer))
-                .chain(replication)
-        });
-        let known =
-            self.ready_nodes().map(|node| &node.name).chain(hold.nodes.keys()).chain(mentioned);
-        known.filter(|node| !hold.reports.contains_key(*node)).cloned().collect()
+        let mut known: BTreeSet<&NodeName> = self.ready_nodes().map(|node| &node.name).collect();
+        known.extend(hold.nodes.keys());
+        for (node, report) in &hold.reports {
+            if hold.nodes.contains_key(node) {
+                known.extend(mentioned_nodes(&report.assignment));
+            }
+        }
+
+        known.into_iter().filter(|node| !hold.reports.contains_key(*node)).cloned().collect()
     }
+}
+
+/// Returns an assignment's witness nodes, and its peers in migrations and in volume replication.
+fn mentioned_nodes(assignment: &Assignment) -> Vec<&NodeName> {
+    let mut nodes: Vec<&NodeName> = assignment.peers.keys().collect();
+    nodes.extend(assignment.migrations.values().map(|migration| &migration.peer));
+
+    for action in assignment.volumes.values() {
+        match action {
+            VolumeAction::Send { node, .. } | VolumeAction::Keep { from: node, .. } => {
+                nodes.push(node)
+            }
+            VolumeAction::Discard | VolumeAction::Retain | VolumeAction::Base => {}
+        }
+    }
+
+    nodes
 }
 
 impl<'a> Adoption<'a> {
     fn new(old: &'a State) -> Adoption<'a> {
-        let all = old.identity().hold().into_iter().flat_map(|hold| &hold.reports);
-        let reports: BTreeMap<_, _> =
-            all.map(|(node, report)| (node, &report.assignment)).collect();
-        let is_ahead = |one: &Assignment| {
-            one.node.is_some() && old.identity().check_contains(one.position.as_ref()).is_err()
-        };
+        let mut reports = BTreeMap::new();
+        if let Some(hold) = old.identity().hold() {
+            reports.extend(hold.reports.iter().map(|(node, report)| (node, &report.assignment)));
+        }
 
-        let mut ahead: Vec<_> = reports
-            .iter()
-            .map(|(node, one)| (*node, *one))
-            .filter(|(_, one)| is_ahead(one))
-            .collect();
+        let mut ahead = Vec::new();
+        for (&node, &assignment) in &reports {
+            let is_in_log = old.identity().check_contains(assignment.position.as_ref()).is_ok();
+            if assignment.node.is_some() && !is_in_log {
+                ahead.push((node, assignment));
+            }
+        }
         ahead.sort_by_key(|(_, one)| std::cmp::Reverse(rank(one)));
 
         let ahead_nodes = ahead.iter().map(|(node, _)| *node).collect();

@@ -44,20 +44,7 @@ pub(super) fn configure(
 /// wherever there is capacity.
 pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
     let Preemption { pending, node, victims } = preemption;
-    let priority =
-        |id: &TaskId| state.workload(&id.workload).map(|workload| workload.spec.priority);
-    let is_preemptible = |id: &TaskId| {
-        let runs = state.task(id).is_some_and(|task| {
-            task.desired == DesiredState::Run
-                && task.node.as_ref() == Some(node)
-                && !has_stopped(task)
-        });
-        runs && priority(id) < priority(pending)
-    };
-
-    let needs_room =
-        |task| state.is_waiting(task) || state.node_of(task).is_some_and(|node| node.draining);
-    if !(state.task(pending).is_some_and(needs_room) && victims.iter().all(is_preemptible)) {
+    if !is_current(state, preemption) {
         return Err(stale(format!("{pending} needs capacity on {node}")));
     }
 
@@ -76,4 +63,25 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
 
     state.edit_task(pending, |task| task.nominated_node = Some(node.clone()));
     Ok(Reply::Done)
+}
+
+/// Whether the pending task still needs room, and all victims still run on the node with a lower
+/// priority.
+fn is_current(state: &State, preemption: &Preemption) -> bool {
+    let Some(pending) = state.task(&preemption.pending) else { return false };
+    let needs_room =
+        state.is_waiting(pending) || state.node_of(pending).is_some_and(|node| node.draining);
+
+    needs_room
+        && preemption.victims.iter().all(|id| {
+            let Some(victim) = state.task(id) else { return false };
+            victim.desired == DesiredState::Run
+                && victim.node.as_ref() == Some(&preemption.node)
+                && !has_stopped(victim)
+                && priority(state, id) < priority(state, &pending.id)
+        })
+}
+
+fn priority(state: &State, task: &TaskId) -> Option<i32> {
+    state.workload(&task.workload).map(|workload| workload.spec.priority)
 }

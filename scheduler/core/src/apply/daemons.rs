@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
-use dray_model::spec::WorkloadKind;
+use dray_model::spec::{Template, WorkloadKind};
 use dray_model::{Node, Workload};
 
 use crate::place::{check_affinity, check_selector, check_taints};
@@ -37,24 +37,24 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
     }
 
     let template = &workload.spec.template;
-    let fits = |node: &Node| {
-        !node.deleting
-            && check_selector(&template.node_selector, node)
-                .and(check_affinity(&template.affinity, node))
-                .is_ok()
-    };
+    let mut slots = workload.daemon_slots.clone();
+    slots.retain(|_, name| state.node(name).is_some_and(|node| is_eligible(template, node)));
 
     // Taints only keep new tasks away: a daemon task can't migrate, and taints don't evict.
-    let admits = |node: &&Node| fits(node) && check_taints(&template.tolerations, node).is_ok();
-    let mut slots = workload.daemon_slots.clone();
-    slots.retain(|_, name| state.node(name).is_some_and(fits));
+    let admitting: Vec<&Node> = state
+        .nodes()
+        .values()
+        .filter(|node| {
+            is_eligible(template, node) && check_taints(&template.tolerations, node).is_ok()
+        })
+        .collect();
 
     // First the nodes that already have a task of the workload: they may have been ineligible for a
     // while.
-    for find in [existing_slot, free_slot] {
-        for node in state.nodes().values().filter(admits) {
+    for find_slot in [existing_slot, free_slot] {
+        for node in &admitting {
             if !slots.values().any(|name| *name == node.name)
-                && let Some(slot) = find(state, workload, &slots, &node.name)
+                && let Some(slot) = find_slot(state, workload, &slots, &node.name)
             {
                 slots.insert(slot, node.name.clone());
             }
@@ -62,6 +62,12 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
     }
 
     slots
+}
+
+fn is_eligible(template: &Template, node: &Node) -> bool {
+    !node.deleting
+        && check_selector(&template.node_selector, node).is_ok()
+        && check_affinity(&template.affinity, node).is_ok()
 }
 
 type DaemonSlots = BTreeMap<u32, NodeName>;
@@ -86,9 +92,8 @@ fn free_slot(
     slots: &DaemonSlots,
     node: &NodeName,
 ) -> Option<u32> {
-    let suits = |slot: &u32| {
-        let id = TaskId { workload: workload.name.clone(), slot: *slot };
-        !slots.contains_key(slot) && state.volumes().of_slot(&id).all(|volume| volume.node == *node)
-    };
-    (0..u32::MAX).find(suits)
+    (0..u32::MAX).filter(|slot| !slots.contains_key(slot)).find(|&slot| {
+        let id = TaskId { workload: workload.name.clone(), slot };
+        state.volumes().of_slot(&id).all(|volume| volume.node == *node)
+    })
 }

@@ -78,22 +78,28 @@ fn check_has_ended(state: &State, id: &TaskId, primary: &Node) -> Result<(), Str
 /// disk turns up again. The tasks fail over to volume replicas if there are any.
 pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     state.forget_discarded_volumes(node);
-    for volumes in VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect::<Vec<_>>()
-    {
-        match volumes[0].id.is_detached() {
-            true => put_without_replicas(state, volumes),
+
+    let groups: Vec<_> = VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect();
+    for volumes in groups {
+        if volumes[0].id.is_detached() {
+            put_without_replicas(state, volumes);
+        } else {
             // The task may have kept writing, cut off from the cluster, until the machine was shut
             // down.
-            false => recover_volumes(state, &volumes[0].id.task, state.clock_ms()),
+            recover_volumes(state, &volumes[0].id.task, state.clock_ms());
         }
     }
 
-    let is_concerned = |volume: &&Volume| {
-        volume.copy_on(node).is_some() || volume.destination.as_ref() == Some(node)
-    };
-    for mut volume in
-        state.volumes().records().values().filter(is_concerned).cloned().collect::<Vec<_>>()
-    {
+    let concerned: Vec<Volume> = state
+        .volumes()
+        .records()
+        .values()
+        .filter(|volume| {
+            volume.copy_on(node).is_some() || volume.destination.as_ref() == Some(node)
+        })
+        .cloned()
+        .collect();
+    for mut volume in concerned {
         forget_copy(&mut volume, node);
         volume.destination.take_if(|destination| destination == node);
         state.put_volume(volume);
@@ -110,7 +116,7 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     }
 
     let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
-    let volumes = group.to_vec();
+    let mut volumes = group.to_vec();
     let lost = group.first().node.clone();
     let Some(complete) = group.complete_replica().cloned() else {
         return detach_with_warning(state, volumes);
@@ -125,11 +131,10 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
 
     let promoted: Vec<Volume> =
         volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
-    let without_promoted = |mut volume: Volume| {
-        forget_copy(&mut volume, &complete.node);
-        volume
-    };
-    let kept = detach(state, volumes.into_iter().map(without_promoted).collect());
+    for volume in &mut volumes {
+        forget_copy(volume, &complete.node);
+    }
+    let kept = detach(state, volumes);
 
     for (volume, kept) in promoted.into_iter().zip(kept) {
         let message = format!(

@@ -13,36 +13,44 @@ use crate::refusal::Refusal;
 use crate::state::State;
 
 pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult {
-    let open =
-        state.open_maintenance().cloned().ok_or_else(|| refusal("no maintenance is in progress"));
-    let running = |attempt: u64| {
-        let current = open
-            .clone()
-            .ok()
-            .filter(|open| open.attempt == attempt && open.phase == MaintenancePhase::Running);
-        current.ok_or_else(|| stale("the maintenance is running, at the same step".into()))
-    };
-
-    let now_ms = state.clock_ms();
     let next = match change {
-        MaintenanceChange::Start { .. } if open.is_ok() => {
+        MaintenanceChange::Start { .. } if state.open_maintenance().is_some() => {
             return Err(refusal(
                 "another maintenance is in progress; see `clusterctl cluster maintenance`",
             ));
         }
         MaintenanceChange::Start { spec, nodes } => start(state, spec, nodes)?,
-        MaintenanceChange::Pause => pause(state, open?, "paused by a user"),
-        MaintenanceChange::Resume => resume(state, open?)?,
-        MaintenanceChange::Cancel => cancel(state, open?),
-        MaintenanceChange::Advance { attempt } => advance(state, running(*attempt)?)?,
-        MaintenanceChange::Note { attempt, message } => {
-            Maintenance { message: message.clone(), message_ms: now_ms, ..running(*attempt)? }
+        MaintenanceChange::Pause => pause(state, require_open(state)?, "paused by a user"),
+        MaintenanceChange::Resume => resume(state, require_open(state)?)?,
+        MaintenanceChange::Cancel => cancel(state, require_open(state)?),
+        MaintenanceChange::Advance { attempt } => {
+            advance(state, require_running(state, *attempt)?)?
         }
-        MaintenanceChange::Fail { attempt, message } => fail(state, running(*attempt)?, message),
+        MaintenanceChange::Note { attempt, message } => Maintenance {
+            message: message.clone(),
+            message_ms: state.clock_ms(),
+            ..require_running(state, *attempt)?
+        },
+        MaintenanceChange::Fail { attempt, message } => {
+            fail(state, require_running(state, *attempt)?, message)
+        }
     };
-    state.set_maintenance(next);
 
+    state.set_maintenance(next);
     Ok(Reply::Done)
+}
+
+fn require_open(state: &State) -> Result<Maintenance, Refusal> {
+    state.open_maintenance().cloned().ok_or_else(|| refusal("no maintenance is in progress"))
+}
+
+fn require_running(state: &State, attempt: u64) -> Result<Maintenance, Refusal> {
+    match state.open_maintenance() {
+        Some(open) if open.attempt == attempt && open.phase == MaintenancePhase::Running => {
+            Ok(open.clone())
+        }
+        _ => Err(stale("the maintenance is running, at the same step".into())),
+    }
 }
 
 /// A log that has lost entries may name machines that are long done.
@@ -104,23 +112,28 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     let has_failed = open.phase == MaintenancePhase::Failed;
     let step = open.step;
     let attempt = open.attempt;
-    let is_drained = |node: &NodeName| state.node(node).is_none_or(|node| node.draining);
-
     // Somebody has uncordoned the node, so it may have tasks again.
-    let starts_over = open.current().is_some_and(|node| !is_drained(node))
+    let node = open.current().and_then(|name| state.node(name));
+    let starts_over = node.is_some_and(|node| !node.draining)
         && !matches!(step, MaintenanceStep::Recovering | MaintenanceStep::Returning);
-    if let Some(node) = open.current().filter(|_| has_failed && step == MaintenanceStep::Draining) {
+
+    if has_failed
+        && step == MaintenanceStep::Draining
+        && let Some(name) = open.current()
+    {
         let now_ms = state.clock_ms();
-        state.edit_node(node, |node| node.draining_since_ms = now_ms);
+        state.edit_node(name, |node| node.draining_since_ms = now_ms);
     }
 
     state.info(&object(), "MaintenanceResumed", "resumed by a user");
-    let resumed = begin(
-        state,
-        Maintenance { phase: MaintenancePhase::Running, ..open },
-        if starts_over { MaintenanceStep::Waiting } else { step },
-    );
-    Ok(if has_failed || starts_over { resumed } else { Maintenance { attempt, ..resumed } })
+    let next_step = if starts_over { MaintenanceStep::Waiting } else { step };
+    let mut resumed =
+        begin(state, Maintenance { phase: MaintenancePhase::Running, ..open }, next_step);
+    if !has_failed && !starts_over {
+        resumed.attempt = attempt;
+    }
+
+    Ok(resumed)
 }
 
 /// A node that has only been drained is schedulable again. One that may have been changed waits for
@@ -143,21 +156,8 @@ fn cancel(state: &mut State, open: Maintenance) -> Maintenance {
 
 fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, Refusal> {
     let name = running.current().cloned().ok_or_else(|| stale("a node is left".into()))?;
-    let Some((step, node)) = running.next_step().zip(state.node(&name).cloned()) else {
-        let note = if running.was_cordoned { "; it stays cordoned, as it was before" } else { "" };
-        state.info(&name, "Maintained", format!("the node's maintenance is complete{note}"));
-        running.pending.remove(&name);
-
-        if running.pending.is_empty() {
-            running.phase = MaintenancePhase::Completed;
-            state.info(
-                &object(),
-                "MaintenanceCompleted",
-                format!("nodes: {}", running.nodes.len()),
-            );
-        }
-
-        return Ok(begin(state, running, MaintenanceStep::Waiting));
+    let (Some(step), Some(node)) = (running.next_step(), state.node(&name).cloned()) else {
+        return Ok(finish_node(state, running, &name));
     };
 
     match step {
@@ -184,6 +184,20 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
     Ok(begin(state, running, step))
 }
 
+/// Ends a node's turn, and the whole maintenance if that node was the last.
+fn finish_node(state: &mut State, mut running: Maintenance, name: &NodeName) -> Maintenance {
+    let note = if running.was_cordoned { "; it stays cordoned, as it was before" } else { "" };
+    state.info(name, "Maintained", format!("the node's maintenance is complete{note}"));
+
+    running.pending.remove(name);
+    if running.pending.is_empty() {
+        running.phase = MaintenancePhase::Completed;
+        state.info(&object(), "MaintenanceCompleted", format!("nodes: {}", running.nodes.len()));
+    }
+
+    begin(state, running, MaintenanceStep::Waiting)
+}
+
 fn begin(state: &State, maintenance: Maintenance, step: MaintenanceStep) -> Maintenance {
     let since_ms = state.clock_ms();
     let attempt = state.applied();
@@ -199,10 +213,12 @@ fn begin(state: &State, maintenance: Maintenance, step: MaintenanceStep) -> Main
 
 fn release(state: &mut State, maintenance: &Maintenance) {
     end_outage(state, maintenance);
-    let is_open = |name: &&NodeName| state.node(name).is_some_and(|node| !node.deleting);
-    if let Some(node) = maintenance.current().filter(is_open).filter(|_| !maintenance.was_cordoned)
+
+    if !maintenance.was_cordoned
+        && let Some(name) = maintenance.current()
+        && state.node(name).is_some_and(|node| !node.deleting)
     {
-        let _exists = nodes::uncordon(state, node);
+        let _exists = nodes::uncordon(state, name);
     }
 }
 

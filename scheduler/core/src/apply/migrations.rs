@@ -130,11 +130,11 @@ pub(super) fn reserve(
     link_limit: Option<u32>,
 ) -> OpResult {
     let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
-    let limit = |scope: LimitScope<'_>| match scope {
+    let is_next = can_start(state, &members, |scope| match scope {
         LimitScope::Node(node) => limits.get(node).copied().unwrap_or(0),
         LimitScope::Link(..) => link_limit.unwrap_or(u32::MAX),
-    };
-    if !can_start(state, &members, limit) {
+    });
+    if !is_next {
         return Err(Refusal::Stale { what: format!("migration {id} is next in the queue") });
     }
 

@@ -26,10 +26,12 @@ pub(super) fn unpublish_taken_ports(
 ) {
     let mut taken = Vec::new();
     for port in template.containers.iter_mut().flat_map(|container| &mut container.ports) {
-        let is_taken = |number: &mut u16| {
-            state.rival(&Claim::Port(port.protocol, *number), name.as_str()).is_some()
-        };
-        taken.extend(port.publish.take_if(is_taken));
+        if let Some(number) = port.publish
+            && state.rival(&Claim::Port(port.protocol, number), name.as_str()).is_some()
+        {
+            port.publish = None;
+            taken.push(number);
+        }
     }
 
     if !taken.is_empty() {

@@ -20,22 +20,18 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
         return Err(Refusal::NodeReady { node: name.clone() });
     }
 
-    // Tasks with volume replicas can fail over, so they lose nothing, unless they still run.
-    let loses_something = |id: &TaskId| {
-        let counts =
-            state.task(id).is_some_and(|task| !state.is_daemon_task(task) && !state.is_done(task));
-        counts && !(node.off && state.can_fail_over_with_consent(id))
-    };
-    let tasks: Vec<TaskId> = owned_tasks(state, name).into_iter().filter(loses_something).collect();
+    let mut tasks = owned_tasks(state, name);
+    tasks.retain(|task| loses_something(state, task, node.off));
     if !force && !tasks.is_empty() {
         return Err(Refusal::NodeHasTasks { node: name.clone(), tasks });
     }
 
-    let is_copied = |volume: &Volume| {
-        !volume.id.is_detached() && state.can_fail_over_with_consent(&volume.id.task)
-    };
-    let there = state.volumes().on_node(name).filter(|volume| !is_copied(volume));
-    let volumes: Vec<VolumeId> = there.map(|volume| volume.id.clone()).collect();
+    let volumes: Vec<VolumeId> = state
+        .volumes()
+        .on_node(name)
+        .filter(|volume| !is_replicated(state, volume))
+        .map(|volume| volume.id.clone())
+        .collect();
     if !force && !volumes.is_empty() {
         return Err(Refusal::NodeHasVolumes { node: name.clone(), volumes });
     }
@@ -50,6 +46,21 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
     }
 
     Ok(Reply::Done)
+}
+
+/// Whether a task would lose something if its node were deleted.
+fn loses_something(state: &State, id: &TaskId, is_node_off: bool) -> bool {
+    let Some(task) = state.task(id) else { return false };
+    if state.is_daemon_task(task) || state.is_done(task) {
+        return false;
+    }
+
+    // Tasks with volume replicas can fail over, so they lose nothing, unless they still run.
+    !(is_node_off && state.can_fail_over_with_consent(id))
+}
+
+fn is_replicated(state: &State, volume: &Volume) -> bool {
+    !volume.id.is_detached() && state.can_fail_over_with_consent(&volume.id.task)
 }
 
 /// The node's tasks that can't be rescheduled as long as the node might come back.

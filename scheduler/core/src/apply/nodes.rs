@@ -42,15 +42,17 @@ pub(super) fn register(state: &mut State, name: &NodeName, info: &NodeInfo) -> O
 /// address may be reused, so machines can swap addresses. A node may always keep its own addresses,
 /// so no other node can lock it out.
 fn check_addresses(state: &State, name: &NodeName, new: &NodeInfo) -> Result<(), Refusal> {
-    let shared = |node: &Node| {
-        [node.info.underlay_ip == new.underlay_ip, node.info.peer_address == new.peer_address]
-    };
-    if state.node(name).is_some_and(|own| shared(own) == [true; 2]) {
+    if let Some(own) = state.node(name)
+        && own.info.underlay_ip == new.underlay_ip
+        && own.info.peer_address == new.peer_address
+    {
         return Ok(());
     }
 
-    let mut others = state.ready_nodes().filter(|node| node.name != *name);
-    let Some(owner) = others.find(|node| shared(node).contains(&true)) else { return Ok(()) };
+    let owner = state.ready_nodes().filter(|node| node.name != *name).find(|node| {
+        node.info.underlay_ip == new.underlay_ip || node.info.peer_address == new.peer_address
+    });
+    let Some(owner) = owner else { return Ok(()) };
     let NodeInfo { underlay_ip, peer_address, .. } = &owner.info;
     let problem = format!(
         "{} already uses {underlay_ip} and {peer_address}; configure unique addresses for {name}",
@@ -123,10 +125,11 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
 
 /// Counts a restart for each task that a reboot has ended, so that none stays ready.
 fn record_reboot(state: &mut State, node: &Node) {
-    let had_container =
-        |task: &&Task| matches!(task.observed.phase, TaskPhase::Running | TaskPhase::Unknown);
-    let ended: Vec<TaskId> =
-        state.tasks_on(&node.name).filter(had_container).map(|task| task.id.clone()).collect();
+    let ended: Vec<TaskId> = state
+        .tasks_on(&node.name)
+        .filter(|task| matches!(task.observed.phase, TaskPhase::Running | TaskPhase::Unknown))
+        .map(|task| task.id.clone())
+        .collect();
 
     let message = format!("the machine has rebooted; tasks that restart: {}", ended.len());
     if node.draining {
@@ -146,11 +149,12 @@ fn record_reboot(state: &mut State, node: &Node) {
     }
 
     // The machine may have a new disk.
-    let is_here =
-        |group: &VolumeGroup<'_>| group.is_in_sync() && group.replica_node() == Some(&node.name);
-    let replicated = VolumeGroup::all(state)
-        .filter(|group| is_here(group) && state.is_ready(&group.first().node));
-    for volume in replicated.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
+    let replicated_here: Vec<_> = VolumeGroup::all(state)
+        .filter(|group| group.is_in_sync() && group.replica_node() == Some(&node.name))
+        .filter(|group| state.is_ready(&group.first().node))
+        .flat_map(|group| group.to_vec())
+        .collect();
+    for volume in replicated_here {
         state.put_volume(require_fresh_snapshot(state, volume));
     }
 }
@@ -450,12 +454,15 @@ pub(super) fn drain_within(
     let ends_at_boot =
         is_shutdown && node.drain_deadline.map_or(!node.cordoned, |earlier| earlier.ends_at_boot);
     let now_ms = state.clock_ms();
-    let at_ms = now_ms.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
+    let mut at_ms = now_ms.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
 
     // A node can't postpone a user's deadline.
-    let earlier =
-        node.drain_deadline.map(|earlier| earlier.at_ms).filter(|ms| is_shutdown && *ms > now_ms);
-    let at_ms = earlier.map_or(at_ms, |earlier| earlier.min(at_ms));
+    if is_shutdown
+        && let Some(earlier) = node.drain_deadline
+        && earlier.at_ms > now_ms
+    {
+        at_ms = at_ms.min(earlier.at_ms);
+    }
 
     // A machine also asks for this when its maintenance reboots it.
     if !is_shutdown {
@@ -469,14 +476,8 @@ pub(super) fn drain_within(
     });
 
     let why = if is_shutdown { "the machine is shutting down" } else { "the drain has a deadline" };
-    state.info(
-        name,
-        "DrainDeadline",
-        format!(
-            "{why}: {} left",
-            humantime::format_duration(Duration::from_secs(within.as_secs()))
-        ),
-    );
+    let left = humantime::format_duration(Duration::from_secs(within.as_secs()));
+    state.info(name, "DrainDeadline", format!("{why}: {left} left"));
 
     Ok(Reply::Done)
 }

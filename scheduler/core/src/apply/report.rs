@@ -64,15 +64,12 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
 
     // A restore that a user requested since the task started applies to the next epoch, so keep it
     // pending.
-    let restored = new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
-    let restored = task.restore.clone().filter(|_| restored);
-    let exited_last = new.containers.iter().filter_map(|one| Some((&one.name, one.last_exit?)));
-    let exited_last = exited_last.max_by_key(|(_, exit)| exit.at_ms);
-    if let Some((name, exit)) =
-        exited_last.filter(|_| old.phase == new.phase && old.restarts < new.restarts)
-    {
-        let message =
-            format!("restarting container {name} on {node}: it exited with code {}", exit.code);
+    let is_running = new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
+    let restored = if is_running { task.restore.clone() } else { None };
+
+    let has_restarted_in_place = old.phase == new.phase && old.restarts < new.restarts;
+    if has_restarted_in_place && let Some((name, code)) = last_container_exit(&new) {
+        let message = format!("restarting container {name} on {node}: it exited with code {code}");
         state.warn(&report.task, "ContainerRestarted", message);
     } else if old.phase != new.phase || old.restarts != new.restarts {
         record_phase_event(state, node, report);
@@ -96,6 +93,13 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
         let message = format!("from checkpoint {name}");
         state.info(&report.task, "Restored", message);
     }
+}
+
+/// Returns the name and exit code of the container that has exited last.
+fn last_container_exit(status: &TaskStatus) -> Option<(&str, i32)> {
+    let exits = status.containers.iter().filter_map(|one| Some((&one.name, one.last_exit?)));
+    let (name, exit) = exits.max_by_key(|(_, exit)| exit.at_ms)?;
+    Some((name.as_str(), exit.code))
 }
 
 /// Converts a node's report into the task's status.

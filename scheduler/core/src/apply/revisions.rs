@@ -46,23 +46,32 @@ pub(super) fn put_revision(
 /// nothing to disrupt. The rollback target is the last revision that worked; a rollback has no
 /// rollback target itself.
 fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Rollout> {
-    let works = |task: &Task| task.revision == old.revision && task.observed.has_been_ready();
-    let from = match (origin, old.rollout) {
-        (RevisionOrigin::Rollback { .. }, _) => None,
-        (
-            RevisionOrigin::Apply | RevisionOrigin::Restart | RevisionOrigin::Undo { .. },
-            Some(unfinished),
-        ) => {
-            let failed =
-                old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
-            unfinished.from.or(Some(old.revision).filter(|_| !failed))
-        }
-        (RevisionOrigin::Apply | RevisionOrigin::Restart | RevisionOrigin::Undo { .. }, None) => {
-            state.tasks_of(&old.name).any(works).then_some(Some(old.revision))?
-        }
+    let mut from = if matches!(origin, RevisionOrigin::Rollback { .. }) {
+        None
+    } else if let Some(unfinished) = old.rollout {
+        let has_failed =
+            old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
+        if has_failed { unfinished.from } else { unfinished.from.or(Some(old.revision)) }
+    } else if has_been_ready(state, old) {
+        Some(old.revision)
+    } else {
+        return None;
     };
-    let from = from.filter(|from| origin != RevisionOrigin::Undo { to: *from });
+
+    if let RevisionOrigin::Undo { to } = origin
+        && from == Some(to)
+    {
+        from = None;
+    }
+
     Some(Rollout { from, since_ms: state.clock_ms(), paused: false, surge: 0 })
+}
+
+/// Whether a task of the workload's current revision has been ready.
+fn has_been_ready(state: &State, workload: &Workload) -> bool {
+    state
+        .tasks_of(&workload.name)
+        .any(|task| task.revision == workload.revision && task.observed.has_been_ready())
 }
 
 fn revision_of(workload: &Workload, origin: RevisionOrigin, created_ms: u64) -> Revision {
@@ -87,18 +96,21 @@ fn add_to_history(workload: &mut Workload, number: u64, revision: Revision) {
 /// Moves tasks whose template equals the new revision's to that revision instead of replacing them.
 /// A rollback thus keeps the tasks that the failed update didn't reach.
 fn adopt_matching_tasks(state: &mut State, name: &WorkloadName, revision: u64) {
-    let Some(template) = state.template(name, revision).cloned() else { return };
-    let same = |of: u64| {
-        of != revision && state.template(name, of).is_some_and(|other| *other == template)
-    };
-    let Some(spec) = state.workload(name).map(|workload| &workload.spec) else { return };
+    let Some(template) = state.template(name, revision) else { return };
+    let Some(workload) = state.workload(name) else { return };
 
-    let keeps_address =
-        |task: &Task| crate::floating_ips::choose(state, &task.id, spec) == Ok(task.floating_ip);
-    let kept = state
-        .tasks_of(name)
-        .filter(|task| can_be_kept(task) && same(task.revision) && keeps_address(task));
-    for task in kept.map(|task| task.id.clone()).collect::<Vec<_>>() {
+    let mut kept = Vec::new();
+    for task in state.tasks_of(name) {
+        if task.revision != revision
+            && can_be_kept(task)
+            && state.template(name, task.revision) == Some(template)
+            && crate::floating_ips::choose(state, &task.id, &workload.spec) == Ok(task.floating_ip)
+        {
+            kept.push(task.id.clone());
+        }
+    }
+
+    for task in kept {
         state.edit_task(&task, |task| task.revision = revision);
     }
 }

@@ -13,23 +13,23 @@ use crate::state::State;
 /// Refuses a template that references a secret or key that doesn't exist.
 pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Refusal> {
     let mut violations = Vec::new();
-    for (c, container) in template.containers.iter().enumerate() {
-        let mut refuse = |list: &str, i: usize, source: &SecretRef, problem| {
-            let field = format!("{}.{list}[{i}].{}", template.container_path(c), source.id.kind);
-            violations.push(Violation { field, problem });
-        };
+    for (index, container) in template.containers.iter().enumerate() {
+        let path = template.container_path(index);
+
         for (i, variable) in container.env.iter().enumerate() {
             let Some(source) = &variable.source else { continue };
             if let Err(problem) =
                 values_of(state, source).and_then(|values| check_text(source, values))
             {
-                refuse("env", i, source, problem);
+                let field = format!("{path}.env[{i}].{}", source.id.kind);
+                violations.push(Violation { field, problem });
             }
         }
 
         for (i, file) in container.files.iter().enumerate() {
             if let Err(problem) = values_of(state, &file.source) {
-                refuse("files", i, &file.source, problem);
+                let field = format!("{path}.files[{i}].{}", file.source.id.kind);
+                violations.push(Violation { field, problem });
             }
         }
     }
@@ -44,15 +44,16 @@ pub(super) fn warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<St
 }
 
 fn exposures(spec: &WorkloadSpec) -> Vec<String> {
-    let variables = spec.template.containers.iter().flat_map(|container| &container.env);
-    let warn = |EnvVar { name, .. }: &EnvVar| {
-        format!(
-            "{name} looks like a password and is stored in plain text; use `secret: NAME/KEY` to \
-             encrypt it (see `clusterctl secret --help`)"
-        )
-    };
-    let mut found: Vec<String> =
-        variables.filter(|variable| is_plain_password(variable)).map(warn).collect();
+    let mut found = Vec::new();
+    for variable in spec.template.containers.iter().flat_map(|container| &container.env) {
+        if is_plain_password(variable) {
+            found.push(format!(
+                "{} looks like a password and is stored in plain text; use `secret: NAME/KEY` to \
+                 encrypt it (see `clusterctl secret --help`)",
+                variable.name
+            ));
+        }
+    }
 
     if spec.checkpoint.is_some()
         && spec.template.sources().any(|source| source.id.kind == SecretKind::Secret)

@@ -88,21 +88,21 @@ pub(super) fn delete(state: &mut State, id: &SecretId) -> OpResult {
 /// ones, which happens if the revision for a secret change was deferred or rolled back. Returns the
 /// reply to the whole apply request.
 pub(super) fn refresh_pins(state: &mut State, name: &WorkloadName, reply: Reply) -> Reply {
-    let has_pins = |workload: &&Workload| {
-        !workload.spec.kind.is_job() && workload.spec.template.sources().next().is_some()
-    };
-    let Some(workload) = state.workload(name).filter(has_pins).cloned() else {
+    let Some(workload) = state.workload(name) else { return reply };
+    if workload.spec.kind.is_job() || workload.spec.template.sources().next().is_none() {
         return reply;
-    };
-
-    let present = state.template(name, workload.revision);
-    let template = present.map(|present| state.with_secrets_pinned(&present.without_pins()));
-    match (template.and_then(|template| revise(state, &workload, template)), reply) {
-        (Some(_), Reply::Workload { change: WorkloadChange::Unchanged, warnings, .. }) => {
-            updated(warnings)
-        }
-        (_, reply) => reply,
     }
+
+    let Some(present) = state.template(name, workload.revision) else { return reply };
+    let template = state.with_secrets_pinned(&present.without_pins());
+    let workload = workload.clone();
+    let is_revised = revise(state, &workload, template).is_some();
+
+    if is_revised && let Reply::Workload { change: WorkloadChange::Unchanged, warnings, .. } = reply
+    {
+        return updated(warnings);
+    }
+    reply
 }
 
 /// Checks a secret's total size. The per-request limit is not enough, because keys can be added one

@@ -81,12 +81,11 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let start = start_source(state, &task, workload);
     let needs = TaskRequirements::to_start(state, id, &workload.spec, &start);
     let floating_ip = needs.floating_ip.clone().unwrap_or_default();
-    let unfit =
-        |blocker| Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem: blocker };
     let snapshot = ClusterSnapshot::new(state);
-    Constraints::new(&snapshot, name, needs)
-        .check(&snapshot, target, Horizon::Now)
-        .map_err(unfit)?;
+    let constraints = Constraints::new(&snapshot, name, needs);
+    if let Err(problem) = constraints.check(&snapshot, target, Horizon::Now) {
+        return Err(Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem });
+    }
 
     let restore = start.checkpoint().map(|checkpoint| checkpoint.name.clone());
     let instead = if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
@@ -98,7 +97,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
 
     let epoch = state.epoch_grants().next(id);
     // Rescheduling after a node loss counts as a restart; after a requested stop it doesn't.
-    let lost = task.node.clone().filter(|_| task.observed.phase == TaskPhase::Unknown);
+    let lost = if task.observed.phase == TaskPhase::Unknown { task.node.clone() } else { None };
     let restarts = if lost.is_some() { task.observed.restarts + 1 } else { 0 };
     let preparing = TaskStatus {
         phase: TaskPhase::Preparing,

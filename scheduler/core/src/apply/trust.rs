@@ -90,8 +90,11 @@ fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), T
 
     state.info(node, "Joined", format!("joined with token {id}"));
     if token.kind != JoinTokenKind::Reusable {
-        let scheduler_id =
-            (token.kind == JoinTokenKind::Scheduler).then(|| next_scheduler_id(state));
+        let scheduler_id = if token.kind == JoinTokenKind::Scheduler {
+            Some(next_scheduler_id(state))
+        } else {
+            None
+        };
         token.used_by = Some(Joined { node: node.clone(), key: key.into(), scheduler_id });
         state.trust_mut().tokens.insert(id.into(), token);
     }
@@ -152,8 +155,10 @@ fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Resu
 
     let old = old.filter(|old| old.key == key);
     let before = old.as_ref().and_then(Enrollment::unapproved);
-    let (labels, machine) =
-        old.map_or_else(|| (claims.labels.clone(), None), |old| (old.labels, old.machine));
+    let (labels, machine) = match old {
+        Some(old) => (old.labels, old.machine),
+        None => (claims.labels.clone(), None),
+    };
     let machine = machine.or_else(|| Some(claims.machine.clone()));
 
     let new = Enrollment {

@@ -37,14 +37,8 @@ pub(super) fn fail(
     if let Some(known) = workload.revisions.get_mut(&revision) {
         known.failure = Some(failure.clone());
     }
-    let from = workload.rollout.and_then(|rollout| rollout.from);
-    let back = from.filter(|_| workload.spec.update.on_failure == OnFailure::Rollback);
-    let present = state.template(name, revision);
-    // A restart doesn't change the template, so the previous revision would fail in the same way.
-    let template = back.and_then(|from| Some((from, state.template(name, from).cloned()?)));
-    let template = template.filter(|(_, template)| Some(template) != present);
     let what = format!("revision {revision} failed: {}: {}", failure.task, failure.reason);
-    let Some((to, template)) = template else {
+    let Some((to, template)) = rollback_target(state, &workload, revision) else {
         return Ok(stop_update(state, workload, what));
     };
 
@@ -57,6 +51,26 @@ pub(super) fn fail(
 
     *state = draft;
     Ok(Reply::Done)
+}
+
+/// Returns the revision to which a failed update of `revision` rolls back, with its template.
+fn rollback_target(
+    state: &State,
+    workload: &Workload,
+    revision: u64,
+) -> Option<(u64, Arc<Template>)> {
+    if workload.spec.update.on_failure != OnFailure::Rollback {
+        return None;
+    }
+
+    let from = workload.rollout?.from?;
+    let template = state.template(&workload.name, from)?;
+    // A restart doesn't change the template, so the previous revision would fail in the same way.
+    if Some(template) == state.template(&workload.name, revision) {
+        return None;
+    }
+
+    Some((from, template.clone()))
 }
 
 fn stop_update(state: &mut State, workload: Workload, message: String) -> Reply {

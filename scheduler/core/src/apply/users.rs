@@ -100,15 +100,20 @@ pub(super) fn check_admin_remains(
     old: &ObjectDefinition,
     new: Option<&ObjectDefinition>,
 ) -> Result<(), Refusal> {
-    let is_admin = |one: &ObjectDefinition| {
-        one.spec.as_user().is_some_and(|user| user.grants(Role::Admin, None))
-    };
-    let others =
-        state.objects().values().map(|object| &object.definition).filter(|other| *other != old);
-    if is_admin(old) && !others.chain(new).any(is_admin) {
-        return Err(Refusal::LastAdmin { name: old.name.clone() });
+    if !is_admin(old) || new.is_some_and(is_admin) {
+        return Ok(());
     }
-    Ok(())
+
+    let mut definitions = state.objects().values().map(|object| &object.definition);
+    if definitions.any(|other| other != old && is_admin(other)) {
+        return Ok(());
+    }
+
+    Err(Refusal::LastAdmin { name: old.name.clone() })
+}
+
+fn is_admin(object: &ObjectDefinition) -> bool {
+    object.spec.as_user().is_some_and(|user| user.grants(Role::Admin, None))
 }
 
 /// Removes the roles in a deleted namespace, so that they don't apply to a later one of the same

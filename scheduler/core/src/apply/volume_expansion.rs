@@ -22,26 +22,30 @@ struct Expansion {
 /// The volume expansions that a template requires for a workload's placed tasks. Tasks of older
 /// revisions are expanded when they are replaced.
 fn expansions(state: &State, workload: &Workload, template: &Template) -> Vec<Expansion> {
-    let tasks = state.tasks_of(&workload.name);
-    let present = tasks.filter(|task| task.revision == workload.revision && task.node.is_some());
-    let volumes: Vec<&Volume> =
-        present.flat_map(|task| state.volumes().of_slot(&task.id)).collect();
+    let volumes: Vec<&Volume> = state
+        .tasks_of(&workload.name)
+        .filter(|task| task.revision == workload.revision && task.node.is_some())
+        .flat_map(|task| state.volumes().of_slot(&task.id))
+        .collect();
+
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
+    for (field, wanted) in template.volume_fields() {
+        // Several containers may mount the same volume.
+        if !seen.insert(&wanted.name) {
+            continue;
+        }
 
-    for (field, wanted) in template.volume_fields().filter(|(_, wanted)| seen.insert(&wanted.name))
-    {
-        let differs = |volume: &Volume| {
-            volume.size_bytes < wanted.size.0 || volume.reserved_bytes != wanted.reserved_bytes()
-        };
-        let changed =
-            volumes.iter().filter(|volume| volume.id.name == wanted.name && differs(volume));
-
-        found.extend(changed.map(|volume| Expansion {
-            volume: Volume::clone(volume),
-            wanted: wanted.clone(),
-            field: field.clone(),
-        }));
+        for &volume in volumes.iter().filter(|volume| volume.id.name == wanted.name) {
+            if volume.size_bytes < wanted.size.0 || volume.reserved_bytes != wanted.reserved_bytes()
+            {
+                found.push(Expansion {
+                    volume: volume.clone(),
+                    wanted: wanted.clone(),
+                    field: field.clone(),
+                });
+            }
+        }
     }
 
     found

@@ -95,22 +95,17 @@ pub(super) fn release_replicas(state: &mut State, mut volume: Volume) -> Volume 
 }
 
 /// Marks a volume as writable by a newly placed task. Replicas that were in sync start to lag now.
-pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
-    let lagging = |replica: VolumeReplica| {
+pub(super) fn open_for_writing(state: &State, mut volume: Volume) -> Volume {
+    for replica in volume.replica.iter_mut().chain(&mut volume.retired_replica) {
         if replica.in_sync {
-            VolumeReplica { at_ms: Some(state.clock_ms()), in_sync: false, ..replica }
-        } else {
-            replica
+            replica.in_sync = false;
+            replica.at_ms = Some(state.clock_ms());
         }
-    };
-
-    Volume {
-        generation: volume.generation + 1,
-        replica: volume.replica.map(lagging),
-        retired_replica: volume.retired_replica.map(lagging),
-        destination: None,
-        ..volume
     }
+
+    volume.generation += 1;
+    volume.destination = None;
+    volume
 }
 
 /// Forces another sync of an unused volume's replica before the volume moves to the replica's node.

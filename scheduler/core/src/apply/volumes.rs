@@ -228,18 +228,10 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
         return Err(stale("the imported volumes haven't been deleted or moved".into()));
     }
 
-    let fits = state.volumes().of_slot(slot).all(|other| other.node == *node);
-    let has_task = state.task(slot).is_some_and(|task| task.node.is_some());
-
-    let is_free = |one: &ImportedVolume| match one.id.number() {
-        Some(number) => {
-            state.volumes().all_of_slot(slot).all(|other| other.id.number() != Some(number))
-        }
-        None => state.volume(&one.id).is_none() && fits && !has_task,
-    };
+    let conflicts = imported.iter().any(|one| is_taken(state, slot, &one.id, node));
     let is_vacant =
         |number: &u32| new.iter().all(|one| state.volume(&one.id.detached(*number)).is_none());
-    let number = if imported.iter().all(is_free) && new.len() == imported.len() {
+    let number = if !conflicts && new.len() == imported.len() {
         None
     } else {
         Some(recorded_number.filter(is_vacant).unwrap_or_else(|| free_number(state, slot)))
@@ -253,6 +245,17 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
     }
 
     Ok(Reply::Done)
+}
+
+/// Whether a volume that is imported on `node` for the task `slot` can't have the name `id`.
+fn is_taken(state: &State, slot: &TaskId, id: &VolumeId, node: &NodeName) -> bool {
+    if let Some(number) = id.number() {
+        return state.volumes().all_of_slot(slot).any(|other| other.id.number() == Some(number));
+    }
+
+    state.volume(id).is_some()
+        || state.volumes().of_slot(slot).any(|other| other.node != *node)
+        || state.task(slot).is_some_and(|task| task.node.is_some())
 }
 
 /// All volume directories that the replicated state expects on a node: volumes, replicas, bases,
@@ -282,17 +285,16 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
     check_within("to", &to.to_string(), id.task.namespace())?;
     let group = existing_group(state, id)?;
     let is_whole = id.is_detached() && id.base_name() == to.name;
-    let target = |volume: &Volume| {
+    // Each volume with its new name.
+    let mut swaps = Vec::new();
+    for volume in group.volumes() {
         if is_whole {
-            VolumeId { task: to.task.clone(), name: volume.id.base_name().to_owned() }
-        } else {
-            to.clone()
+            let name = volume.id.base_name().to_owned();
+            swaps.push((volume.clone(), VolumeId { task: to.task.clone(), name }));
+        } else if volume.id == *id {
+            swaps.push((volume.clone(), to.clone()));
         }
-    };
-
-    let members = group.volumes().filter(|volume| is_whole || volume.id == *id);
-    let swaps: Vec<(Volume, VolumeId)> =
-        members.map(|volume| (volume.clone(), target(volume))).collect();
+    }
     check_attach(state, &swaps)?;
     if id == to || to.is_detached() {
         return Err(Refusal::InvalidAttachTarget { id: to.clone() });
@@ -301,17 +303,19 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
     let mut replaced = Vec::new();
     for (volume, to) in swaps {
         state.remove_volume(&volume.id);
-        replaced.extend(
-            state.volume(&to).cloned().map(|present| Volume { id: volume.id.clone(), ..present }),
-        );
+        if let Some(present) = state.volume(&to) {
+            replaced.push(Volume { id: volume.id.clone(), ..present.clone() });
+        }
         state.info(&to, "Attached", format!("attached from {}", volume.id));
         state.put_volume(Volume { id: to, ..volume });
     }
 
     if id.is_detached() {
-        put_without_replicas(state, replaced)
+        put_without_replicas(state, replaced);
     } else {
-        replaced.into_iter().for_each(|volume| state.put_volume(volume))
+        for volume in replaced {
+            state.put_volume(volume);
+        }
     }
 
     Ok(Reply::Done)
@@ -320,8 +324,6 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
 /// Refuses to attach volumes that are in use or on a deleted node, or that would leave a task with
 /// volumes on two nodes.
 fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refusal> {
-    let is_swapped =
-        |other: &Volume| swaps.iter().any(|(volume, to)| other.id == volume.id || other.id == *to);
     for (volume, to) in swaps {
         let present = state.volume(to);
         for used in present.into_iter().chain([volume]) {
@@ -338,18 +340,33 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
             return Err(Refusal::VolumeUnavailable { id: volume.id.clone(), why });
         }
 
-        let back =
-            present.filter(|_| !volume.id.is_detached()).map(|present| (present, &volume.id));
-        for (arriving, name) in [(volume, to)].into_iter().chain(back) {
-            let mut others = state.volumes().of_slot(&name.task).filter(|other| !is_swapped(other));
-            if let Some(other) = others.find(|other| other.node != arriving.node) {
-                return Err(Refusal::VolumesOnDifferentNodes {
-                    id: arriving.id.clone(),
-                    node: arriving.node.clone(),
-                    other: other.id.clone().into(),
-                    there: other.node.clone(),
-                });
-            }
+        check_same_node(state, swaps, volume, &to.task)?;
+        if let Some(present) = present
+            && !volume.id.is_detached()
+        {
+            check_same_node(state, swaps, present, &volume.id.task)?;
+        }
+    }
+
+    Ok(())
+}
+
+/// Refuses to give a task a volume on another node than the volumes that the task keeps.
+fn check_same_node(
+    state: &State,
+    swaps: &[(Volume, VolumeId)],
+    arriving: &Volume,
+    task: &TaskId,
+) -> Result<(), Refusal> {
+    for other in state.volumes().of_slot(task) {
+        let is_swapped = swaps.iter().any(|(volume, to)| other.id == volume.id || other.id == *to);
+        if !is_swapped && other.node != arriving.node {
+            return Err(Refusal::VolumesOnDifferentNodes {
+                id: arriving.id.clone(),
+                node: arriving.node.clone(),
+                other: other.id.clone().into(),
+                there: other.node.clone(),
+            });
         }
     }
 

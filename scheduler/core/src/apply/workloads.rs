@@ -324,18 +324,20 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
 fn overcommit_warning(state: &State, name: &WorkloadName) -> Option<String> {
     let nodes: BTreeSet<&NodeName> =
         state.tasks_of(name).filter_map(|task| task.node.as_ref()).collect();
-    let is_overfull =
-        |node: &&Node| check_capacity(state.used(&node.name), node.info.allocatable()).is_err();
-    let overfull = nodes.into_iter().filter_map(|node| state.node(node)).filter(is_overfull);
-    let names: Vec<&str> = overfull.map(|node| node.name.as_str()).collect();
+    let overcommitted: Vec<&str> = nodes
+        .into_iter()
+        .filter_map(|node| state.node(node))
+        .filter(|node| check_capacity(state.used(&node.name), node.info.allocatable()).is_err())
+        .map(|node| node.name.as_str())
+        .collect();
+    if overcommitted.is_empty() {
+        return None;
+    }
 
-    (!names.is_empty()).then(|| {
-        format!(
-            "nodes are now overcommitted: {}; tasks migrate off them as soon as another node has \
-             room",
-            names.join(", ")
-        )
-    })
+    Some(format!(
+        "nodes are now overcommitted: {}; tasks migrate off them as soon as another node has room",
+        overcommitted.join(", ")
+    ))
 }
 
 /// Refuses to change a workload's type, which would change the meaning of its existing tasks and
@@ -372,10 +374,10 @@ fn warnings(
     new: &WorkloadSpec,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
-    let is_another = |old: &WorkloadSpec| !old.template.can_update_in_place(&new.template);
-    let grows = old.is_none_or(|old| is_another(old) || old.replicas < new.replicas);
-    if grows && new.replicas > 0 {
-        warnings.extend(capacity_warning(state, name, new, old.is_some_and(is_another)));
+    let replaces = old.is_some_and(|old| !old.template.can_update_in_place(&new.template));
+    let grows = old.is_none_or(|old| old.replicas < new.replicas);
+    if (replaces || grows) && new.replicas > 0 {
+        warnings.extend(capacity_warning(state, name, new, replaces));
     }
 
     warnings.extend(rule_warnings(state, name, new));
@@ -406,21 +408,35 @@ fn warnings(
         );
     }
 
-    let present = state.workload(name).and_then(|workload| state.template(name, workload.revision));
-    let same = present.filter(|_| old.is_some_and(|old| old.template == new.template));
-    let images = new.template.images().zip(same.into_iter().flat_map(|present| present.images()));
-    let is_stale = |(image, present): &(&str, &str)| {
-        state.image(image).is_some_and(|now| now.pinned() != *present)
-    };
-
-    for (image, _) in images.filter(is_stale).collect::<BTreeSet<_>>() {
-        warnings.push(format!(
-            "image {image} has changed since this revision was created; run `clusterctl restart \
-             {name:#}` to use the new image"
-        ));
+    if old.is_some_and(|old| old.template == new.template) {
+        for image in changed_images(state, name, &new.template) {
+            warnings.push(format!(
+                "image {image} has changed since this revision was created; run `clusterctl \
+                 restart {name:#}` to use the new image"
+            ));
+        }
     }
 
     warnings
+}
+
+/// Returns the images of a template whose names no longer refer to the content that the
+/// workload's current revision is pinned to.
+fn changed_images<'t>(
+    state: &State,
+    name: &WorkloadName,
+    template: &'t Template,
+) -> BTreeSet<&'t str> {
+    let mut changed = BTreeSet::new();
+    let Some(workload) = state.workload(name) else { return changed };
+    let Some(revision) = state.template(name, workload.revision) else { return changed };
+
+    for (image, pinned) in template.images().zip(revision.images()) {
+        if state.image(image).is_some_and(|now| now.pinned() != pinned) {
+            changed.insert(image);
+        }
+    }
+    changed
 }
 
 /// Collects warnings about volumes that a spec change leaves unused, reuses, replicates or puts at
@@ -447,15 +463,17 @@ fn volume_warnings(
     }
 
     let changed = old.is_none_or(|old| old.template != new.template);
-    let left_out = volumes_of(state, name, 0..new.replicas, |volume| !mounted(volume));
-    if let Some(left_out) = left_out.filter(|_| changed) {
+    if changed
+        && let Some(left_out) = volumes_of(state, name, 0..new.replicas, |volume| !mounted(volume))
+    {
         warnings.push(format!("keeping {left_out}, which this template doesn't mount"));
     }
 
     let policy_changed = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
     let is_replicated = new.template.replication().is_some();
-    if let Some(single) =
-        new.template.volumes().find(|volume| changed && is_replicated && volume.replicas < 2)
+    if changed
+        && is_replicated
+        && let Some(single) = new.template.volumes().find(|volume| volume.replicas < 2)
     {
         warnings.push(format!(
             "volume {} is also replicated, because all volumes of a task form one consistency \

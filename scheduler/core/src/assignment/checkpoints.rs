@@ -23,23 +23,21 @@ impl CheckpointAssignments {
         let mut assignments = CheckpointAssignments::default();
         for checkpoint in state.checkpoints().values() {
             let readers = keepers.get(&checkpoint.name);
-            let taker = std::iter::once(&checkpoint.node);
-            let nodes: BTreeSet<&NodeName> =
-                readers.into_iter().flatten().copied().chain(taker).collect();
-
-            let assignment = |action| CheckpointAssignment {
-                checkpoint: checkpoint.name.clone(),
-                subject: checkpoint.subject.clone(),
-                action,
-                holders: addresses(state, checkpoint),
-                readers: readers.into_iter().flatten().map(|name| (*name).clone()).collect(),
-            };
+            let mut nodes = readers.cloned().unwrap_or_default();
+            nodes.insert(&checkpoint.node);
 
             for node in nodes {
-                if let Some(action) = action_for(checkpoint, node, readers) {
-                    let of_node = assignments.0.entry(node.clone()).or_default();
-                    of_node.insert(checkpoint.name.clone(), assignment(action));
-                }
+                let Some(action) = action_for(checkpoint, node, readers) else { continue };
+                let assignment = CheckpointAssignment {
+                    checkpoint: checkpoint.name.clone(),
+                    subject: checkpoint.subject.clone(),
+                    action,
+                    holders: addresses(state, checkpoint),
+                    readers: readers.into_iter().flatten().map(|name| (*name).clone()).collect(),
+                };
+
+                let of_node = assignments.0.entry(node.clone()).or_default();
+                of_node.insert(checkpoint.name.clone(), assignment);
             }
         }
 

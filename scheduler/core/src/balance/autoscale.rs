@@ -96,21 +96,22 @@ impl Autoscaler {
 /// Returns the CPU usage, in millicores, of each task that has been ready, and is measured and
 /// warmed up.
 fn warm_usage(state: &State, loads: &ClusterLoad, workload: &Workload, now_ms: u64) -> Vec<u64> {
-    let is_warm = |task: &&Task| {
-        let seen = &task.observed;
-        let started_ms = seen.last_exit.map_or(0, |exit| exit.at_ms).max(seen.since_ms);
-        let warm_ms = seen
-            .last_transition_ms
-            .saturating_add(WARM_UP_MS)
-            .min(started_ms.saturating_add(STARTUP_MAX_MS));
-        seen.has_been_ready() && !seen.paused && now_ms >= warm_ms
-    };
-    let measured =
-        state.desired_tasks_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
-    measured
-        .filter(|task| task.span_ms >= WARM_UP_MS / 2)
-        .map(|task| millis(task.demand.cpu[0]))
+    state
+        .desired_tasks_of(workload)
+        .filter(|task| is_warm(task, now_ms))
+        .filter_map(|task| loads.task(&task.id))
+        .filter(|load| load.span_ms >= WARM_UP_MS / 2)
+        .map(|load| millis(load.demand.cpu[0]))
         .collect()
+}
+
+fn is_warm(task: &Task, now_ms: u64) -> bool {
+    let status = &task.observed;
+    let started_ms = status.last_exit.map_or(0, |exit| exit.at_ms).max(status.since_ms);
+    let is_warmed_up = now_ms >= status.last_transition_ms.saturating_add(WARM_UP_MS);
+    let is_past_startup = now_ms >= started_ms.saturating_add(STARTUP_MAX_MS);
+
+    status.has_been_ready() && !status.paused && (is_warmed_up || is_past_startup)
 }
 
 /// Computes the desired replica count. Tasks without metrics count as idle when scaling up, and as

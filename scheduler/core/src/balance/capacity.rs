@@ -4,14 +4,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use dray_model::{MigrationReason, Node, Task};
+use dray_model::{MigrationReason, Node, Task, TaskId};
 
 use super::planner::{Planner, SEARCH_BUDGET};
 use super::rules::evict;
 use crate::command::Preemption;
 use crate::place::room::{DISPLACED_MAX, displaceable, shortfall};
-use crate::place::{Constraints, Horizon};
+use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
 use crate::plan::{by_priority, tasks_to_place};
+use crate::state::State;
 
 /// Maximum number of pending tasks examined in one balancing round, both per workload and in total.
 const PENDING_TASKS_MAX: usize = 16;
@@ -127,28 +128,40 @@ fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constrai
 /// Returns the nodes where the pending task would fit if other tasks left, those with the smallest
 /// share of reserved capacity first.
 fn candidate_nodes<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> Vec<&'a Node> {
-    let snapshot = &planner.snapshot;
-    let is_large_enough = |node: &Node| {
-        let offered = &node.info.capabilities.counted;
-        let has = |(name, amount)| offered.get(name).unwrap_or(&0) >= amount;
-        constraints.needs.amounts.fits(node.info.allocatable())
-            && constraints.needs.counted.iter().all(has)
-    };
-
-    let is_crowded = |node: &&Node| {
-        let blocker = constraints.check(snapshot, node, Horizon::AfterDepartures).err();
-        planner.may_use(&node.name)
-            && is_large_enough(node)
-            && constraints.check_affinity_and_spread(snapshot, node).is_ok()
-            && blocker.as_ref().and_then(shortfall).is_some()
-    };
-    let mut nodes: Vec<&Node> = planner.state.nodes().values().filter(is_crowded).collect();
-    nodes.sort_by_cached_key(|node| {
-        snapshot.reserved(&node.name, Horizon::AfterDepartures).permille(node.info.allocatable())
-    });
+    let mut nodes = Vec::new();
+    for node in planner.state.nodes().values() {
+        if planner.may_use(&node.name) && is_only_crowded(&planner.snapshot, constraints, node) {
+            nodes.push(node);
+        }
+    }
     planner.spend(planner.state.nodes().len() / 2);
 
+    nodes.sort_by_cached_key(|node| {
+        let reserved = planner.snapshot.reserved(&node.name, Horizon::AfterDepartures);
+        reserved.permille(node.info.allocatable())
+    });
     nodes
+}
+
+/// Whether only the other tasks on a node keep the pending task from fitting there.
+fn is_only_crowded(snapshot: &ClusterSnapshot<'_>, constraints: &Constraints, node: &Node) -> bool {
+    if !fits_when_empty(&constraints.needs, node)
+        || constraints.check_affinity_and_spread(snapshot, node).is_err()
+    {
+        return false;
+    }
+
+    match constraints.check(snapshot, node, Horizon::AfterDepartures) {
+        Ok(()) => false,
+        Err(blocker) => shortfall(&blocker).is_some(),
+    }
+}
+
+fn fits_when_empty(needs: &TaskRequirements, node: &Node) -> bool {
+    let offered = &node.info.capabilities.counted;
+
+    needs.amounts.fits(node.info.allocatable())
+        && needs.counted.iter().all(|(name, amount)| offered.get(name).unwrap_or(&0) >= amount)
 }
 
 fn fit_by_migration<'a>(
@@ -158,15 +171,23 @@ fn fit_by_migration<'a>(
     nodes: &[&'a Node],
 ) -> bool {
     // Try the most promising nodes, plus a rotating sample of the rest.
-    let (first, rest) = nodes.split_at(nodes.len().min(NODES_TRIED / 2));
+    let (best, rest) = nodes.split_at(nodes.len().min(NODES_TRIED / 2));
     let rest = planner.rotated(rest.to_vec(), NODES_TRIED / 2);
-    first.iter().chain(&rest).take(NODES_TRIED).any(|node| {
+
+    for node in best.iter().chain(&rest).take(NODES_TRIED) {
         let reason =
             MigrationReason::Capacity { waiting: pending.id.clone(), node: node.name.clone() };
-        let migrate =
-            |trial: &mut Planner<'a>, task| !trial.is_done() && evict(trial, task, &reason).is_ok();
-        planner.attempt(|trial| vacate(trial, constraints, node, migrate))
-    })
+        let fits = planner.attempt(|trial| {
+            vacate(trial, constraints, node, |trial, task| {
+                !trial.is_done() && evict(trial, task, &reason).is_ok()
+            })
+        });
+        if fits {
+            return true;
+        }
+    }
+
+    false
 }
 
 /// Returns the balancing plan extended by one preemption for the pending task, on the node where
@@ -178,60 +199,96 @@ fn with_preemption<'a>(
     nodes: &[&'a Node],
 ) -> Option<Planner<'a>> {
     let state = planner.state;
-    let own = planner.state.priority_of(pending);
-    if state.workloads().values().all(|workload| workload.spec.priority >= own) {
+    let priority = state.priority_of(pending);
+    if state.workloads().values().all(|workload| workload.spec.priority >= priority) {
         return None;
     }
 
-    let is_preemptible = |task: &Task| {
-        // A victim with volumes would restart on the same node, regardless of anti-affinity.
-        let comes_back = constraints.avoids(&task.id.workload)
-            && state.carried_volumes(&task.id).next().is_some();
-        state.priority_of(task) < own
-            && task.migration.is_none()
-            && !state.is_daemon_task(task)
-            && !comes_back
-    };
+    let preemptor = Preemptor { state, priority, constraints };
+    let best = nodes
+        .iter()
+        .filter(|node| state.tasks_on(&node.name).any(|task| preemptor.may_preempt(task)))
+        .take(8 * NODES_TRIED)
+        .filter_map(|node| preemptor.cheapest_trial(planner, node))
+        .take(NODES_TRIED)
+        .min_by_key(|trial| (trial.priority_max, trial.victims.len()))?;
 
-    let attempt = |node: &'a Node, ceiling: i32| {
-        let mut trial = planner.clone();
+    let mut planner = best.planner;
+    planner.plan.preemptions.push(Preemption {
+        pending: pending.id.clone(),
+        node: best.node.name.clone(),
+        victims: best.victims,
+    });
+    Some(planner)
+}
+
+/// A pending task that may preempt others.
+struct Preemptor<'p> {
+    state: &'p State,
+    priority: i32,
+    constraints: &'p Constraints,
+}
+
+/// One way to make a pending task fit by preemption.
+struct PreemptionTrial<'a> {
+    node: &'a Node,
+    victims: Vec<TaskId>,
+    /// No victim has a higher priority.
+    priority_max: i32,
+    /// A copy of the planner, in which the victims have left.
+    planner: Planner<'a>,
+}
+
+impl Preemptor<'_> {
+    /// Makes the task fit on a node, with victims of the lowest priority that suffices.
+    fn cheapest_trial<'a>(
+        &self,
+        planner: &Planner<'a>,
+        node: &'a Node,
+    ) -> Option<PreemptionTrial<'a>> {
+        let priorities: BTreeSet<i32> = self
+            .state
+            .tasks_on(&node.name)
+            .filter(|task| self.may_preempt(task))
+            .map(|task| self.state.priority_of(task))
+            .collect();
+
+        priorities.into_iter().find_map(|priority| self.trial(planner.clone(), node, priority))
+    }
+
+    fn trial<'a>(
+        &self,
+        mut planner: Planner<'a>,
+        node: &'a Node,
+        priority_max: i32,
+    ) -> Option<PreemptionTrial<'a>> {
         let mut victims = Vec::new();
-        let fits = vacate(&mut trial, constraints, node, |trial, task| {
-            let stops = is_preemptible(task)
-                && state.priority_of(task) <= ceiling
-                && trial.budgets.take(task);
-            if stops {
-                trial.touched.insert(&task.id);
-                trial.snapshot.remove(task);
-                victims.push(task.id.clone());
+        let fits = vacate(&mut planner, self.constraints, node, |planner, task| {
+            let is_eligible =
+                self.may_preempt(task) && self.state.priority_of(task) <= priority_max;
+            if !is_eligible || !planner.budgets.take(task) {
+                return false;
             }
-            stops
+
+            planner.touched.insert(&task.id);
+            planner.snapshot.remove(task);
+            victims.push(task.id.clone());
+            true
         });
 
-        fits.then_some((ceiling, victims, node, trial))
-    };
+        if fits { Some(PreemptionTrial { node, victims, priority_max, planner }) } else { None }
+    }
 
-    let on_node = |node: &&'a Node| {
-        let ceilings: BTreeSet<i32> = state
-            .tasks_on(&node.name)
-            .filter(|task| is_preemptible(task))
-            .map(|task| state.priority_of(task))
-            .collect();
-        ceilings.into_iter().find_map(|ceiling| attempt(node, ceiling))
-    };
+    fn may_preempt(&self, task: &Task) -> bool {
+        // A victim with volumes would restart on the same node, regardless of anti-affinity.
+        let comes_back = self.constraints.avoids(&task.id.workload)
+            && self.state.carried_volumes(&task.id).next().is_some();
 
-    let hopeful = nodes.iter().filter(|node| state.tasks_on(&node.name).any(is_preemptible));
-    let trials = hopeful.take(8 * NODES_TRIED).filter_map(on_node).take(NODES_TRIED);
-    let (_, victims, node, mut trial) =
-        trials.min_by_key(|(ceiling, victims, ..)| (*ceiling, victims.len()))?;
-
-    trial.plan.preemptions.push(Preemption {
-        pending: pending.id.clone(),
-        node: node.name.clone(),
-        victims,
-    });
-
-    Some(trial)
+        self.state.priority_of(task) < self.priority
+            && task.migration.is_none()
+            && !self.state.is_daemon_task(task)
+            && !comes_back
+    }
 }
 
 /// Removes tasks from a node until the pending task fits, then reserves the capacity for it.

@@ -5,14 +5,13 @@
 
 use std::cmp::Reverse;
 
-use dray_model::resources::ResourceAmounts;
 use dray_model::usage::millis;
 use dray_model::{MigrationReason, Node, Task};
 
 use super::planner::Planner;
 use super::relief::{contended, relieve_onto};
 use crate::load::{COST_KNEE, NodeLoad};
-use crate::place::Horizon;
+use crate::place::{Constraints, Horizon};
 use crate::state::has_stopped;
 
 /// The fixed cost that consolidation charges for keeping a node in use, as a fraction of the node's
@@ -87,10 +86,10 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
             .filter(|other| other.name != node.name)
             .collect();
 
-        if planner.attempt(|trial| {
-            empty(trial, (node, &load), &tasks, &others).is_some()
-                && survives_node_loss(trial, &others)
-        }) {
+        let is_emptied = planner.attempt(|trial| {
+            empty(trial, node, load.cores, &tasks, &others) && survives_node_loss(trial, &others)
+        });
+        if is_emptied {
             return true;
         }
     }
@@ -102,70 +101,144 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
 /// a task is migrating to the node.
 fn all_migratable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Task>> {
     let state = planner.state;
-    let loads = planner.snapshot.loads();
     let is_target = planner.plan.migrations.iter().any(|planned| planned.target == node.name)
         || state.migrations().values().any(|m| m.is_undecided() && m.target == node.name);
-    let is_live = |task: &&Task| !has_stopped(task) && !state.is_daemon_task(task);
-    let mut tasks: Vec<&Task> = state.tasks_on(&node.name).filter(is_live).collect();
-    tasks.sort_by_cached_key(|task| Reverse(millis(planner.snapshot.demand(task).mean_cores())));
-
-    let is_known = |task: &Task| {
-        loads.task(&task.id).is_some_and(|measured| measured.span_ms >= MEASURED_MIN_MS)
-    };
-    (!is_target
-        && tasks.iter().all(|task| is_known(task) && planner.check_migratable(task).is_ok()))
-    .then_some(tasks)
-}
-
-fn empty<'a>(
-    planner: &mut Planner<'a>,
-    (source, load): (&Node, &NodeLoad),
-    tasks: &[&'a Task],
-    others: &[&'a Node],
-) -> Option<()> {
-    let mut budget = NODE_RENT * load.cores;
-    for &task in tasks {
-        let constraints = planner.check_migratable(task).ok()?;
-        planner.spend(others.len() / 8);
-        let snapshot = &planner.snapshot;
-        let added = |node: &'a Node| {
-            let load = snapshot.load(&node.name).filter(|load| !load.is_saturated)?;
-            let added = load.with(&constraints.demand).cost_above(COST_KNEE - KNEE_MARGIN)
-                - load.cost_above(COST_KNEE - KNEE_MARGIN);
-            Some((added, Reverse(load.utilization_permille()), node))
-        };
-        let mut targets: Vec<_> = others.iter().copied().filter_map(added).collect();
-        targets.sort_by(|one, other| one.0.total_cmp(&other.0).then(one.1.cmp(&other.1)));
-
-        let (added, _, target) = targets.into_iter().find(|(_, _, node)| {
-            constraints.fit(snapshot, node).above_load()
-                <= constraints.fit(snapshot, source).above_load()
-                && constraints.check(snapshot, node, Horizon::Now).is_ok()
-                && planner.accepts(&constraints, node)
-        })?;
-        let price = planner.price(task, load.cores)
-            + planner.volume_price(&constraints, &target.name, load.cores);
-        budget -= added + price / EMPTY_PAYBACK_PERIODS;
-
-        let reason = MigrationReason::Consolidation { node: source.name.clone() };
-        (budget > 0.0 && planner.migrate(task, &target.name, reason)).then_some(())?;
+    if is_target {
+        return None;
     }
 
-    Some(())
+    let mut tasks: Vec<&Task> = state
+        .tasks_on(&node.name)
+        .filter(|task| !has_stopped(task) && !state.is_daemon_task(task))
+        .collect();
+    tasks.sort_by_cached_key(|task| Reverse(millis(planner.snapshot.demand(task).mean_cores())));
+
+    for &task in &tasks {
+        let measured = planner.snapshot.loads().task(&task.id)?;
+        if measured.span_ms < MEASURED_MIN_MS || planner.check_migratable(task).is_err() {
+            return None;
+        }
+    }
+
+    Some(tasks)
+}
+
+/// Plans the migration of a node's `tasks` to `others`. Returns false if one can't migrate, or if
+/// the migrations cost more than keeping the node in use.
+fn empty<'a>(
+    planner: &mut Planner<'a>,
+    source: &Node,
+    source_cores: f32,
+    tasks: &[&'a Task],
+    others: &[&'a Node],
+) -> bool {
+    let mut budget = NODE_RENT * source_cores;
+
+    for &task in tasks {
+        let Ok(constraints) = planner.check_migratable(task) else { return false };
+        planner.spend(others.len() / 8);
+        let Some(target) = cheapest_target(planner, &constraints, source, others) else {
+            return false;
+        };
+
+        let price = planner.price(task, source_cores)
+            + planner.volume_price(&constraints, &target.node.name, source_cores);
+        budget -= target.added_cost + price / EMPTY_PAYBACK_PERIODS;
+
+        let is_affordable = budget > 0.0;
+        let reason = MigrationReason::Consolidation { node: source.name.clone() };
+        if !is_affordable || !planner.migrate(task, &target.node.name, reason) {
+            return false;
+        }
+    }
+
+    true
+}
+
+/// A node that could take over a task.
+struct Target<'a> {
+    node: &'a Node,
+    /// The contention cost that the task would add.
+    added_cost: f32,
+    utilization_permille: u64,
+}
+
+/// Returns the node where a task adds the least contention and, on a tie, the fullest. The node
+/// must meet the task's soft placement rules as well as `source` does.
+fn cheapest_target<'a>(
+    planner: &Planner<'a>,
+    constraints: &Constraints,
+    source: &Node,
+    others: &[&'a Node],
+) -> Option<Target<'a>> {
+    let snapshot = &planner.snapshot;
+    let knee = COST_KNEE - KNEE_MARGIN;
+
+    let mut targets = Vec::new();
+    for &node in others {
+        if let Some(load) = snapshot.load(&node.name)
+            && !load.is_saturated
+        {
+            let added_cost =
+                load.with(&constraints.demand).cost_above(knee) - load.cost_above(knee);
+            let utilization_permille = load.utilization_permille();
+            targets.push(Target { node, added_cost, utilization_permille });
+        }
+    }
+    targets.sort_by(|one, other| {
+        let by_cost = one.added_cost.total_cmp(&other.added_cost);
+        by_cost.then(other.utilization_permille.cmp(&one.utilization_permille))
+    });
+
+    let present_fit = constraints.fit(snapshot, source).above_load();
+    targets.into_iter().find(|target| {
+        constraints.fit(snapshot, target.node).above_load() <= present_fit
+            && constraints.check(snapshot, target.node, Horizon::Now).is_ok()
+            && planner.accepts(constraints, target.node)
+    })
 }
 
 /// Whether `nodes` would still have capacity for all their reservations and load after losing the
 /// largest node.
 fn survives_node_loss(planner: &Planner<'_>, nodes: &[&Node]) -> bool {
-    let holds = |of: fn(ResourceAmounts) -> u64, used: fn(&NodeLoad) -> f32| {
-        let capacities = nodes.iter().map(|node| of(node.info.capacity) as f32);
-        let left = capacities.clone().sum::<f32>() - capacities.fold(0.0, f32::max);
-        let reserved = nodes.iter().map(|node| {
-            of(planner.snapshot.reserved(&node.name, Horizon::AfterDepartures).amounts) as f32
-        });
-        let used = nodes.iter().filter_map(|node| planner.snapshot.load(&node.name)).map(used);
-        nodes.len() > 1 && reserved.sum::<f32>().max(used.sum()) <= left
-    };
-    holds(|amounts| amounts.cpu_millis, |load| 1000.0 * load.demand.mean_cores())
-        && holds(|amounts| amounts.memory_bytes, |load| load.demand.memory_bytes)
+    if nodes.len() <= 1 {
+        return false;
+    }
+
+    let mut cpu_millis = Totals::default();
+    let mut memory_bytes = Totals::default();
+    for node in nodes {
+        let capacity = node.info.capacity;
+        let reserved = planner.snapshot.reserved(&node.name, Horizon::AfterDepartures).amounts;
+        cpu_millis.add_node(capacity.cpu_millis, reserved.cpu_millis);
+        memory_bytes.add_node(capacity.memory_bytes, reserved.memory_bytes);
+
+        if let Some(load) = planner.snapshot.load(&node.name) {
+            cpu_millis.used += 1000.0 * load.demand.mean_cores();
+            memory_bytes.used += load.demand.memory_bytes;
+        }
+    }
+
+    cpu_millis.fits_without_largest() && memory_bytes.fits_without_largest()
+}
+
+/// One resource, summed over several nodes.
+#[derive(Default)]
+struct Totals {
+    capacity: f32,
+    largest_capacity: f32,
+    reserved: f32,
+    used: f32,
+}
+
+impl Totals {
+    fn add_node(&mut self, capacity: u64, reserved: u64) {
+        self.capacity += capacity as f32;
+        self.largest_capacity = self.largest_capacity.max(capacity as f32);
+        self.reserved += reserved as f32;
+    }
+
+    fn fits_without_largest(&self) -> bool {
+        self.reserved.max(self.used) <= self.capacity - self.largest_capacity
+    }
 }

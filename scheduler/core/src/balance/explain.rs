@@ -39,65 +39,68 @@ const RECOMMENDATION_MIN_MS: u64 = 600_000;
 /// Recommends resource requests that cover a task's typical peak usage plus 15%, the margin of
 /// Kubernetes' VerticalPodAutoscaler.
 pub fn recommended_requests(history: &UsageHistory) -> Option<Quantities> {
-    let with_margin =
-        |amount: u64, unit: u64| (amount.saturating_mul(115) / 100).max(1).div_ceil(unit) * unit;
-    (history.span_ms >= RECOMMENDATION_MIN_MS).then(|| Quantities {
+    if history.span_ms < RECOMMENDATION_MIN_MS {
+        return None;
+    }
+
+    Some(Quantities {
         cpu: Some(CpuMillis(with_margin(history.p90_cpu_millis(), 10))),
         memory: Some(MemoryBytes(with_margin(history.peak_bytes, 4 << 20))),
         pids: None,
     })
 }
 
+/// Adds 15%, and rounds up to a multiple of `unit`.
+fn with_margin(amount: u64, unit: u64) -> u64 {
+    let raised = amount.saturating_mul(115) / 100;
+    raised.max(1).next_multiple_of(unit)
+}
+
 /// Explains a task's placement, and why the balancer will or won't migrate it.
 pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64) -> Explanation {
     let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
-    let node = state.node_of(task).filter(|_| !state.is_vacant(task));
-    let mut all: Vec<Line> = placement_history(state, task).collect();
+    let node = if state.is_vacant(task) { None } else { state.node_of(task) };
     let assessed = node.and_then(|node| assess_node(&planner, node));
-    let mut tasks = Vec::new();
 
+    let mut lines: Vec<Line> = placement_history(state, task).collect();
+    let mut tasks = Vec::new();
     match node {
         None => {
-            let later = || {
-                run_passes(
-                    state,
-                    loads,
-                    now_ms + PREEMPTION_DELAY_MAX_MS,
-                    RebalanceTrigger::Automatic,
-                )
-            };
-
-            let remedy = remedy(&planner, task)
-                .or_else(|| {
-                    Some(format!(
-                        "{}, unless capacity is freed within a minute",
-                        remedy(&later(), task)?
-                    ))
-                })
-                .unwrap_or_else(|| {
-                    "no further migration or preemption would make the task fit".into()
-                });
-
-            all.extend([("Pending", reason(state, task)), ("Capacity", remedy)]);
+            lines.push(("Pending", reason(state, task)));
+            lines.push(("Capacity", capacity_outlook(&planner, loads, task)));
         }
-        Some(node) if !node.is_responsive() => all.push(("Unknown", reason(state, task))),
+        Some(node) if !node.is_responsive() => lines.push(("Unknown", reason(state, task))),
         Some(node) => {
             if let Some(TaskLoad { demand, .. }) = loads.task(&task.id) {
                 let cpu = cores(demand.cpu[0]);
                 let memory = mebibytes(demand.memory_bytes).0 >> 20;
-                all.push(("Usage", format!("{cpu}, {memory} MiB of memory")));
+                lines.push(("Usage", format!("{cpu}, {memory} MiB of memory")));
             }
 
-            all.push(("Node", format!("{}: {}", node.name, describe(assessed.as_ref()))));
-            all.extend(failing_probes(state, node));
+            lines.push(("Node", format!("{}: {}", node.name, describe(assessed.as_ref()))));
+            lines.extend(failing_probes(state, node));
 
-            all.push(verdict(&mut planner, task, node));
+            lines.push(verdict(&mut planner, task, node));
             tasks.push(assess_task(&mut planner, task, node));
         }
     }
 
-    all.extend(caveat(&planner));
-    Explanation { lines: all, node: assessed, tasks }
+    lines.extend(caveat(&planner));
+    Explanation { lines, node: assessed, tasks }
+}
+
+/// Says what the balancer will do for a pending task: now, or once the task may preempt others.
+fn capacity_outlook(planner: &Planner<'_>, loads: &ClusterLoad, task: &Task) -> String {
+    if let Some(remedy) = remedy(planner, task) {
+        return remedy;
+    }
+
+    let later_ms = planner.now_ms + PREEMPTION_DELAY_MAX_MS;
+    let later = run_passes(planner.state, loads, later_ms, RebalanceTrigger::Automatic);
+    match remedy(&later, task) {
+        Some(remedy) => format!("{remedy}, unless capacity is freed within a minute"),
+        None => "no further migration or preemption would make the task fit".into(),
+    }
 }
 
 fn failing_probes(state: &State, node: &Node) -> Vec<Line> {
@@ -229,18 +232,25 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Line {
 
 /// Describes the planned migrations and preemptions that would make a pending task fit.
 fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
-    let migrations = planner.plan.migrations.iter().filter(|planned| {
-        matches!(&planned.reason, MigrationReason::Capacity { waiting, .. } if *waiting == task.id)
-    });
-    let migrations =
-        migrations.map(|planned| format!("{} migrates to {}", planned.task, planned.target));
-    let preemptions =
-        planner.plan.preemptions.iter().filter(|preemption| preemption.pending == task.id);
-    let stops = preemptions
-        .flat_map(|preemption| &preemption.victims)
-        .map(|victim| format!("{victim} is preempted"));
-    let steps: Vec<String> = migrations.chain(stops).collect();
-    (!steps.is_empty()).then(|| format!("the task will fit once {}", steps.join(" and ")))
+    let mut steps = Vec::new();
+    for planned in &planner.plan.migrations {
+        if let MigrationReason::Capacity { waiting, .. } = &planned.reason
+            && *waiting == task.id
+        {
+            steps.push(format!("{} migrates to {}", planned.task, planned.target));
+        }
+    }
+
+    for preemption in &planner.plan.preemptions {
+        if preemption.pending == task.id {
+            steps.extend(preemption.victims.iter().map(|victim| format!("{victim} is preempted")));
+        }
+    }
+
+    if steps.is_empty() {
+        return None;
+    }
+    Some(format!("the task will fit once {}", steps.join(" and ")))
 }
 
 /// Returns a note for `clusterctl why` on how the balancer's mode or its configured quiet hours

@@ -8,7 +8,7 @@ use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::migration::DirtyTracking;
 use dray_model::spec::MigrationMode;
-use dray_model::{MigrationPhase, MigrationReason, Node, Task};
+use dray_model::{Migration, MigrationPhase, MigrationReason, Node, Task};
 
 use super::{BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
 use crate::command::PlannedMigration;
@@ -91,31 +91,19 @@ impl<'a> Planner<'a> {
     ) -> Planner<'a> {
         let mut migrations_by_node = BTreeMap::new();
         let mut in_progress = 0;
-        let is_active = |m: &&dray_model::Migration| {
-            m.is_undecided()
-                || (!m.phase.is_final() && state.is_ready(&m.target) && state.is_ready(&m.source))
-        };
-
-        for migration in state.migrations().values().filter(is_active) {
+        for migration in state.migrations().values().filter(|m| is_active(state, m)) {
             in_progress += 1;
             for node in [&migration.source, &migration.target] {
                 *migrations_by_node.entry(node).or_default() += 1;
             }
         }
 
-        let quiet_hours = state
-            .balancer()
-            .quiet_hours
-            .as_ref()
-            .filter(|_| trigger == RebalanceTrigger::Automatic);
-
         Planner {
             state,
             snapshot: ClusterSnapshot::with_loads(state, loads),
             budgets: DisruptionBudgets::new(state),
             now_ms,
-            is_quiet: quiet_hours.is_some_and(|hours| hours.contains(now_ms))
-                || (trigger == RebalanceTrigger::Automatic && state.open_maintenance().is_some()),
+            is_quiet: trigger == RebalanceTrigger::Automatic && is_quiet_period(state, now_ms),
             is_last_resort: false,
             search_budget: SEARCH_BUDGET,
             plan: BalancePlan::default(),
@@ -261,17 +249,16 @@ impl<'a> Planner<'a> {
     /// which take precedence.
     fn follower(&self, task: &Task, node: &NodeName) -> Option<&WorkloadName> {
         let name = &task.id.workload;
-        let follows = |other: &&WorkloadName| {
-            self.state
-                .workload(other)
-                .is_some_and(|other| other.spec.template.affinity.with.contains(name))
-        };
-
         let is_last = self.snapshot.count(node, name, Horizon::AfterDepartures) <= 1;
-        self.snapshot
-            .workloads_on(node)
-            .find(follows)
-            .filter(|_| is_last && !is_misplaced(self.state, task))
+        if !is_last {
+            return None;
+        }
+
+        let follower = self.snapshot.workloads_on(node).find(|other| {
+            let other = self.state.workload(other);
+            other.is_some_and(|other| other.spec.template.affinity.with.contains(name))
+        })?;
+        if is_misplaced(self.state, task) { None } else { Some(follower) }
     }
 
     /// Whether the balancer may use `target` for a task. The node must already have been ranked or
@@ -368,6 +355,19 @@ impl<'a> Planner<'a> {
             self.plan.blocked.push(BlockedTask { task: task.id.clone(), reason });
         }
     }
+}
+
+/// Whether a migration counts against the balancer's limits.
+fn is_active(state: &State, migration: &Migration) -> bool {
+    migration.is_undecided()
+        || (!migration.phase.is_final()
+            && state.is_ready(&migration.target)
+            && state.is_ready(&migration.source))
+}
+
+fn is_quiet_period(state: &State, now_ms: u64) -> bool {
+    let quiet_hours = state.balancer().quiet_hours.as_ref();
+    quiet_hours.is_some_and(|hours| hours.contains(now_ms)) || state.open_maintenance().is_some()
 }
 
 /// Whether a task's node violates its node selector, required node affinity or tolerations.

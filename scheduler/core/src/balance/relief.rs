@@ -19,6 +19,8 @@ const TARGET_BATCH_SIZE: usize = 16;
 /// Maximum number of migration target nodes searched when placement rules or resource reservations
 /// exclude the least loaded ones.
 const TARGETS_MAX: usize = 512;
+/// Maximum number of contended nodes that one balancing round tries to relieve.
+const SOURCES_MAX: usize = 64;
 /// Minimum usage history that a task needs before it is migrated for CPU, because startup inflates
 /// CPU usage.
 const MEASURED_MIN_MS: u64 = 30_000;
@@ -48,16 +50,18 @@ pub struct Tradeoff {
 
 pub(super) fn relieve(planner: &mut Planner<'_>) {
     let state = planner.state;
-    let consolidates = state.balancer().mode == BalancerMode::Consolidate;
     let sources = contended(planner);
     if sources.is_empty() {
         return;
     }
 
-    let is_target = |node: &&Node| {
-        node.is_schedulable() && (!consolidates || planner.snapshot.is_in_use(&node.name))
-    };
-    let mut targets: Vec<&Node> = state.nodes().values().filter(is_target).collect();
+    let consolidates = state.balancer().mode == BalancerMode::Consolidate;
+    let mut targets: Vec<&Node> = state
+        .nodes()
+        .values()
+        .filter(|node| node.is_schedulable())
+        .filter(|node| !consolidates || planner.snapshot.is_in_use(&node.name))
+        .collect();
     targets.sort_by_cached_key(|node| {
         planner.snapshot.load(&node.name).map_or(u64::MAX, NodeLoad::utilization_permille)
     });
@@ -65,26 +69,33 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
     relieve_onto(planner, &sources, &targets);
 }
 
-/// Returns up to 64 nodes whose contention could justify a migration, those short of memory first.
+/// Returns up to [`SOURCES_MAX`] nodes whose contention could justify a migration, those short of
+/// memory first.
 pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
-    let is_contended = |load: &NodeLoad| {
-        if planner.is_quiet {
-            load.is_short_of_memory()
-        } else {
-            load.cost() > planner.min_price(load.cores)
-        }
-    };
+    let nodes = planner
+        .state
+        .nodes()
+        .values()
+        .filter(|node| !node.draining && is_contended(planner, node))
+        .collect();
 
-    let nodes = planner.state.nodes().values().filter(|node| !node.draining);
-    let nodes =
-        nodes.filter(|node| planner.snapshot.load(&node.name).is_some_and(is_contended)).collect();
-    let mut nodes = planner.rotated(nodes, 64);
+    let mut nodes = planner.rotated(nodes, SOURCES_MAX);
     nodes.sort_by_key(|node| {
         !planner.snapshot.load(&node.name).is_some_and(NodeLoad::is_short_of_memory)
     });
-    nodes.truncate(64);
+    nodes.truncate(SOURCES_MAX);
 
     nodes
+}
+
+fn is_contended(planner: &Planner<'_>, node: &Node) -> bool {
+    let Some(load) = planner.snapshot.load(&node.name) else { return false };
+
+    if planner.is_quiet {
+        load.is_short_of_memory()
+    } else {
+        load.cost() > planner.min_price(load.cores)
+    }
 }
 
 /// Plans migrations from the contended nodes `sources` to `targets`. Returns the total reduction in
@@ -94,51 +105,70 @@ pub(super) fn relieve_onto<'a>(
     sources: &[&'a Node],
     targets: &[&'a Node],
 ) -> f32 {
-    // Costs are never negative, so their bit patterns sort like their values.
-    let entry = |planner: &Planner<'_>, at: usize| {
-        (planner.snapshot.load(&sources[at].name).map(|load| load.cost().to_bits()), Reverse(at))
-    };
-    let mut queue: BinaryHeap<_> = (0..sources.len()).map(|at| entry(planner, at)).collect();
-    let mut gained = 0.0;
+    // The most contended node comes first and, on a tie, the earlier one.
+    let mut queue = BinaryHeap::new();
+    for (index, source) in sources.iter().enumerate() {
+        queue.push((ordered_cost(planner, source), Reverse(index)));
+    }
 
-    while let Some((_, Reverse(at))) = queue.pop().filter(|_| !planner.is_done()) {
-        if let Some(gain) = relieve_once(planner, sources[at], targets) {
+    let mut gained = 0.0;
+    while !planner.is_done()
+        && let Some((_, Reverse(index))) = queue.pop()
+    {
+        let source = sources[index];
+        if let Some(gain) = relieve_once(planner, source, targets) {
             gained += gain;
-            queue.push(entry(planner, at));
+            queue.push((ordered_cost(planner, source), Reverse(index)));
         }
     }
 
     gained
 }
 
+/// Returns a node's contention cost as a sort key. Costs are never negative, so their bit patterns
+/// sort like their values.
+fn ordered_cost(planner: &Planner<'_>, node: &Node) -> Option<u32> {
+    planner.snapshot.load(&node.name).map(|load| load.cost().to_bits())
+}
+
+/// Plans the most gainful migration from `source`, and returns its gain. If there is none, records
+/// why for each task that should leave.
 fn relieve_once<'a>(
     planner: &mut Planner<'a>,
     source: &'a Node,
     targets: &[&'a Node],
 ) -> Option<f32> {
-    let load = *planner
-        .snapshot
-        .load(&source.name)
-        .filter(|_| planner.is_below_migration_limit(&source.name))?;
-    let candidates = candidates(planner, source, &load);
-    let is_usable =
-        |node: &&Node| node.name != source.name && planner.is_below_migration_limit(&node.name);
-    let targets: Vec<&Node> = targets.iter().copied().filter(is_usable).take(TARGETS_MAX).collect();
+    if !planner.is_below_migration_limit(&source.name) {
+        return None;
+    }
 
-    for window in targets.chunks(TARGET_BATCH_SIZE).filter(|_| !candidates.is_empty()) {
-        let pairs = gainful_pairs(planner, &load, &candidates, window);
+    let load = *planner.snapshot.load(&source.name)?;
+    let candidates = candidates(planner, source, &load);
+    if candidates.is_empty() {
+        return None;
+    }
+
+    let targets: Vec<&Node> = targets
+        .iter()
+        .copied()
+        .filter(|node| node.name != source.name && planner.is_below_migration_limit(&node.name))
+        .take(TARGETS_MAX)
+        .collect();
+
+    for batch in targets.chunks(TARGET_BATCH_SIZE) {
+        let pairs = gainful_pairs(planner, &load, &candidates, batch);
         planner.spend(TARGET_BATCH_SIZE + pairs.len() / 4);
-        if let Some((gain, candidate, target)) =
-            pairs.iter().find(|(_, one, target)| admits(planner, one, (source, &load), target))
-        {
-            let detail = reason(
-                source,
-                &load,
-                &candidate.demand,
-                (target, planner.snapshot.load(&target.name)?),
-            );
+
+        for (gain, candidate, target) in pairs {
+            if !admits(planner, candidate, (source, &load), target) {
+                continue;
+            }
+
+            let target_load = planner.snapshot.load(&target.name)?;
+            let detail = reason(source, &load, &candidate.demand, (target, target_load));
             let reason = MigrationReason::Contention { detail };
-            return planner.migrate(candidate.task, &target.name, reason).then_some(*gain);
+            let is_planned = planner.migrate(candidate.task, &target.name, reason);
+            return if is_planned { Some(gain) } else { None };
         }
 
         if planner.is_done() {
@@ -157,33 +187,51 @@ fn relieve_once<'a>(
 
 /// Returns the migratable tasks whose departure would lower the node's contention cost the most.
 fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> Vec<Candidate<'a>> {
-    let relief = |task: &'a Task| {
-        let measured = planner.snapshot.loads().task(&task.id)?;
+    let mut helping = helpful_departures(planner, source, load);
+
+    // Small tasks fit where large ones don't, so after the largest come the smallest.
+    if let Some(rest) = helping.get_mut(CANDIDATE_TASKS..) {
+        rest.reverse();
+    }
+
+    let mut candidates = Vec::new();
+    for (task, demand, relief) in helping {
+        match planner.check_migratable(task) {
+            Ok(constraints) => candidates.push(Candidate { task, demand, relief, constraints }),
+            Err(why) => planner.record_blocked(task, |_| why),
+        }
+        if candidates.len() == CANDIDATE_TASKS + 4 {
+            break;
+        }
+    }
+
+    candidates
+}
+
+/// Returns the tasks whose departure would save more than it costs, each with its demand and the
+/// net saving. The largest saving comes first.
+fn helpful_departures<'a>(
+    planner: &Planner<'a>,
+    source: &Node,
+    load: &NodeLoad,
+) -> Vec<(&'a Task, Demand, f32)> {
+    let mut helping = Vec::new();
+    for task in planner.state.tasks_on(&source.name) {
+        if planner.touched.contains(&task.id) {
+            continue;
+        }
+        let Some(measured) = planner.snapshot.loads().task(&task.id) else { continue };
+
         let is_known = measured.span_ms >= MEASURED_MIN_MS || load.is_short_of_memory();
-        let relief =
-            load.cost() - load.without(&measured.demand).cost() - planner.price(task, load.cores);
-        (is_known && relief > 0.0).then_some((relief, task, measured.demand))
-    };
+        let saving = load.cost() - load.without(&measured.demand).cost();
+        let relief = saving - planner.price(task, load.cores);
+        if is_known && relief > 0.0 {
+            helping.push((task, measured.demand, relief));
+        }
+    }
 
-    let staying =
-        planner.state.tasks_on(&source.name).filter(|task| !planner.touched.contains(&task.id));
-    let mut helping: Vec<_> = staying.filter_map(relief).collect();
-    helping.sort_by(|one, other| other.0.total_cmp(&one.0));
-
-    // Small tasks fit where large ones don't, so take from both ends of the list.
-    let ends = (0..helping.len()).map(|nth| {
-        if nth < CANDIDATE_TASKS { nth } else { helping.len() - 1 - (nth - CANDIDATE_TASKS) }
-    });
-    let movable = |at: usize| {
-        let (relief, task, demand) = helping[at];
-        let constraints = planner
-            .check_migratable(task)
-            .map_err(|why| planner.record_blocked(task, |_| why))
-            .ok()?;
-        Some(Candidate { task, demand, relief, constraints })
-    };
-
-    ends.filter_map(movable).take(CANDIDATE_TASKS + 4).collect()
+    helping.sort_by(|(_, _, one), (_, _, other)| other.total_cmp(one));
+    helping
 }
 
 /// Returns the (gain, task, target node) combinations whose migration would save more contention

@@ -9,7 +9,7 @@ use dray_model::spec::WorkloadKind;
 use dray_model::{MigrationReason, Node, Task, TaskPhase, Template, Workload, WorkloadName};
 
 use super::planner::{Planner, is_misplaced};
-use crate::load::COST_KNEE;
+use crate::load::{COST_KNEE, NodeLoad};
 use crate::place::{Constraints, Ranking, SoftRuleScore, TaskRequirements};
 use crate::refusal::PlacementBlocker;
 use crate::state::State;
@@ -21,25 +21,23 @@ const RECENT_MIGRATIONS_MAX: f32 = 2.5;
 pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
     let state = planner.state;
     let has_taints = state.nodes().values().any(|node| !node.taints.is_empty());
-    let has_rules = |workload: &&Workload| {
-        let Template { node_selector, affinity, topology_spread, .. } = &workload.spec.template;
-        has_taints
-            || !node_selector.is_empty()
-            || !dray_model::is_default(affinity)
-            || topology_spread.iter().any(|rule| rule.strict)
-    };
-    let mut workloads = planner.rotated(migratable(state).filter(has_rules).collect(), 8);
+    let workloads = migratable(state)
+        .filter(|workload| has_taints || may_have_hard_rules(&workload.spec.template))
+        .collect();
+    let mut workloads = planner.rotated(workloads, 8);
 
     // When two tasks must be separated, the one with the lower priority migrates.
     workloads.sort_by_key(|workload| workload.spec.priority);
+
     for workload in workloads {
         let template = &workload.spec.template;
         let has_neighbors =
             template.affinity.names_workloads() || !template.topology_spread.is_empty();
-        let suspects =
-            running(state, workload).filter(|(task, _)| has_neighbors || is_misplaced(state, task));
+        let suspects = running(state, workload)
+            .filter(|(task, _)| has_neighbors || is_misplaced(state, task))
+            .collect();
 
-        for (task, node) in planner.rotated(suspects.collect(), 64) {
+        for (task, node) in planner.rotated(suspects, 64) {
             if planner.is_done() {
                 return;
             }
@@ -48,6 +46,12 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
             }
         }
     }
+}
+
+fn may_have_hard_rules(template: &Template) -> bool {
+    !template.node_selector.is_empty()
+        || !dray_model::is_default(&template.affinity)
+        || template.topology_spread.iter().any(|rule| rule.strict)
 }
 
 fn migratable(state: &State) -> impl Iterator<Item = &Workload> {
@@ -143,13 +147,21 @@ pub(super) fn evict<'a>(
 /// tasks in a cluster without contention.
 pub(super) fn improve_soft_rules(planner: &mut Planner<'_>) {
     let state = planner.state;
-    let counts = state.nodes().keys().flat_map(|node| &state.usage(node).workloads);
-    let crowded: BTreeSet<&WorkloadName> =
-        counts.filter(|(_, count)| **count > 1).map(|(name, _)| name).collect();
-    let may_improve = |workload: &&Workload| {
-        has_soft_rules(&workload.spec.template) || crowded.contains(&workload.name)
-    };
-    for workload in planner.rotated(migratable(state).filter(may_improve).collect(), 2) {
+
+    // The workloads with several tasks on one node.
+    let mut crowded: BTreeSet<&WorkloadName> = BTreeSet::new();
+    for node in state.nodes().keys() {
+        for (workload, task_count) in &state.usage(node).workloads {
+            if *task_count > 1 {
+                crowded.insert(workload);
+            }
+        }
+    }
+
+    let improvable = migratable(state)
+        .filter(|one| has_soft_rules(&one.spec.template) || crowded.contains(&one.name))
+        .collect();
+    for workload in planner.rotated(improvable, 2) {
         while !planner.is_done() && improve(planner, workload) {}
     }
 }
@@ -163,43 +175,55 @@ fn has_soft_rules(template: &Template) -> bool {
 fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     const TRIES: usize = 3;
 
-    let is_calm = |task: &Task| {
-        task.migration_history.recent(planner.now_ms) < RECENT_MIGRATIONS_MAX
-            && !task.migration_history.is_placed_by_user(planner.now_ms)
-            && !planner.touched.contains(&task.id)
-    };
     let mut tasks: Vec<_> = running(planner.state, workload)
-        .filter(|(task, node)| is_calm(task) && planner.is_below_migration_limit(&node.name))
+        .filter(|(task, _)| is_settled(planner, task))
+        .filter(|(_, node)| planner.is_below_migration_limit(&node.name))
         .collect();
     planner.spend(tasks.len() / 2);
 
-    let any = Constraints::new(
-        &planner.snapshot,
-        &workload.name,
-        TaskRequirements::of_spec(&workload.spec),
-    );
-
+    let needs = TaskRequirements::of_spec(&workload.spec);
+    let rules = Constraints::new(&planner.snapshot, &workload.name, needs);
     tasks.sort_by_cached_key(|(task, node)| {
         let backoff_ms = task.migration_history.backoff_ms(planner.now_ms);
-        (Reverse(any.fit(&planner.snapshot, node)), backoff_ms, &node.name)
+        (Reverse(rules.fit(&planner.snapshot, node)), backoff_ms, &node.name)
     });
     tasks.dedup_by_key(|(_, node)| &node.name);
 
-    tasks.into_iter().take(TRIES).any(|(task, source)| {
-        let Ok(constraints) = planner.check_migratable(task) else { return false };
-        let here = constraints.fit(&planner.snapshot, source);
-        let is_best = here == SoftRuleScore { unmet_preferences: 0, in_domains: 0, siblings: 0 };
-        if is_best || planner.is_done() {
-            return false;
+    for (task, source) in tasks.into_iter().take(TRIES) {
+        if improve_task(planner, workload, task, source) {
+            return true;
         }
+    }
 
-        let ranking = planner.rank(constraints);
-        let better = better_node(planner, &ranking, here);
-        better.is_some_and(|(target, there)| {
-            let detail = reason(workload, (source, here), (target, there));
-            planner.migrate(task, &target.name, MigrationReason::Placement { detail })
-        })
-    })
+    false
+}
+
+/// Whether a task has been left alone for long enough to migrate for a soft rule.
+fn is_settled(planner: &Planner<'_>, task: &Task) -> bool {
+    task.migration_history.recent(planner.now_ms) < RECENT_MIGRATIONS_MAX
+        && !task.migration_history.is_placed_by_user(planner.now_ms)
+        && !planner.touched.contains(&task.id)
+}
+
+/// Returns whether a migration of the task to a better node was planned.
+fn improve_task<'a>(
+    planner: &mut Planner<'a>,
+    workload: &Workload,
+    task: &'a Task,
+    source: &Node,
+) -> bool {
+    let Ok(constraints) = planner.check_migratable(task) else { return false };
+    let here = constraints.fit(&planner.snapshot, source);
+    let is_best = here == SoftRuleScore { unmet_preferences: 0, in_domains: 0, siblings: 0 };
+    if is_best || planner.is_done() {
+        return false;
+    }
+
+    let ranking = planner.rank(constraints);
+    let Some((target, there)) = better_node(planner, &ranking, here) else { return false };
+
+    let detail = reason(workload, (source, here), (target, there));
+    planner.migrate(task, &target.name, MigrationReason::Placement { detail })
 }
 
 /// Finds a node that meets the task's soft placement rules (preferred nodes and spread) better than
@@ -210,32 +234,46 @@ fn better_node<'a>(
     ranking: &Ranking<'a>,
     here: SoftRuleScore,
 ) -> Option<(&'a Node, SoftRuleScore)> {
-    let snapshot = &planner.snapshot;
     let constraints = &ranking.constraints;
-    let consolidates = planner.state.balancer().mode == BalancerMode::Consolidate;
-    let is_better = |(node, there): &(&Node, SoftRuleScore)| {
-        let after = snapshot.load(&node.name).map(|load| load.with(&constraints.demand));
-        let is_calm = after.is_none_or(|load| {
-            !load.is_saturated
-                && load.current_cpu_cost() == 0.0
-                && load.cost() < planner.min_price(load.cores)
-        });
 
-        let is_wanted = !consolidates || (there.siblings == 0 && snapshot.is_in_use(&node.name));
-        let meets_rules_better = SoftRuleScore { siblings: here.siblings, ..*there } < here;
-        *there < here
-            // Stay well below a memory shortage, because relieving one would break the rule again.
-            && after.is_none_or(|load| load.memory_share() <= COST_KNEE)
-            && (meets_rules_better || (is_calm && is_wanted))
-    };
+    for node in ranking.nodes() {
+        if !planner.is_below_migration_limit(&node.name) || !planner.accepts(constraints, node) {
+            continue;
+        }
 
-    let usable = ranking.nodes().filter(|node| {
-        planner.is_below_migration_limit(&node.name) && planner.accepts(constraints, node)
-    });
-    usable
-        .map(|node| (node, constraints.fit(snapshot, node)))
-        .take_while(|(_, there)| there.above_load() <= here.above_load())
-        .find(is_better)
+        let there = constraints.fit(&planner.snapshot, node);
+        if there.above_load() > here.above_load() {
+            break;
+        }
+        if there >= here {
+            continue;
+        }
+
+        // Stay well below a memory shortage, because relieving one would break the rule again.
+        let after = planner.snapshot.load(&node.name).map(|load| load.with(&constraints.demand));
+        let has_memory = after.is_none_or(|load| load.memory_share() <= COST_KNEE);
+
+        let meets_rules_better = SoftRuleScore { siblings: here.siblings, ..there } < here;
+        let is_calm = after.is_none_or(|load| is_uncontended(planner, &load));
+        if has_memory && (meets_rules_better || (is_calm && may_spread_to(planner, node, there))) {
+            return Some((node, there));
+        }
+    }
+
+    None
+}
+
+fn is_uncontended(planner: &Planner<'_>, load: &NodeLoad) -> bool {
+    !load.is_saturated
+        && load.current_cpu_cost() == 0.0
+        && load.cost() < planner.min_price(load.cores)
+}
+
+/// While the balancer consolidates, the default spread only selects nodes that are in use anyway
+/// and run no other task of the workload.
+fn may_spread_to(planner: &Planner<'_>, node: &Node, fit: SoftRuleScore) -> bool {
+    planner.state.balancer().mode != BalancerMode::Consolidate
+        || (fit.siblings == 0 && planner.snapshot.is_in_use(&node.name))
 }
 
 fn reason(

@@ -78,10 +78,10 @@ fn drained(state: &State, node: &Node) -> Condition {
 
 /// Formats the first few tasks that can't leave a node, one per line.
 fn describe_blocked(node: &Node, blocked: &[BlockedTask]) -> String {
-    let line = |BlockedTask { task, reason }: &BlockedTask| {
-        format!("{task} is still on {}: {reason}", node.name)
-    };
-    let mut lines: Vec<String> = blocked.iter().take(BLOCKED_TASKS_NAMED).map(line).collect();
+    let mut lines = Vec::new();
+    for BlockedTask { task, reason } in blocked.iter().take(BLOCKED_TASKS_NAMED) {
+        lines.push(format!("{task} is still on {}: {reason}", node.name));
+    }
     if blocked.len() > lines.len() {
         lines.push(format!("and {} more", blocked.len() - lines.len()));
     }

@@ -83,15 +83,15 @@ impl<'a> WorkloadView<'a> {
     fn excused_count(&self) -> usize {
         let is_working_daemon =
             self.workload.spec.kind == WorkloadKind::Daemon && self.ready_count() > 0;
-        let lacks_node = |task: &Task| {
-            self.is_on_lost_node(task)
-                || (self.state.is_waiting(task)
-                    && waiting::pending_reason(self.state, task).is_some())
-        };
-        let is_excused =
-            |task: &&&Task| self.has_completed(task) || (is_working_daemon && lacks_node(task));
+        self.tasks
+            .iter()
+            .filter(|task| self.has_completed(task) || (is_working_daemon && self.lacks_node(task)))
+            .count()
+    }
 
-        self.tasks.iter().filter(is_excused).count()
+    fn lacks_node(&self, task: &Task) -> bool {
+        self.is_on_lost_node(task)
+            || (self.state.is_waiting(task) && waiting::pending_reason(self.state, task).is_some())
     }
 
     fn has_completed(&self, task: &Task) -> bool {
@@ -165,11 +165,14 @@ impl<'a> WorkloadView<'a> {
         let unready = self.unready_tasks.iter().copied().filter(|task| !is_finished(task));
         let (pending, placed): (Vec<&Task>, Vec<&Task>) =
             unready.partition(|task| self.state.is_waiting(task));
-        let explain = |task: &&Task| {
+        for task in placed.iter().chain(pending.first()) {
             let why = waiting::reason(self.state, task);
-            (!why.is_empty()).then(|| format!("; {} is {}: {why}", task.id, task::status(task)))
-        };
-        placed.iter().chain(pending.first()).find_map(explain).unwrap_or_default()
+            if !why.is_empty() {
+                return format!("; {} is {}: {why}", task.id, task::status(task));
+            }
+        }
+
+        String::new()
     }
 
     /// Returns the desired number of tasks, without a rollout's surge tasks.

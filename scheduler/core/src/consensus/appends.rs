@@ -26,23 +26,21 @@ pub(super) fn merge(messages: Vec<Message>) -> Vec<Message> {
 
 /// Whether `second` appends right behind the entries of `first`, and both fit into one message.
 fn continues(first: &Message, second: &Message) -> bool {
-    let are_appends =
-        [first, second].iter().all(|message| message.get_msg_type() == MessageType::MsgAppend);
-    let end =
-        first.entries.last().map_or((first.index, first.log_term), |last| (last.index, last.term));
-    let bytes = || {
-        first
-            .entries
-            .iter()
-            .chain(&second.entries)
-            .map(|entry| entry.data.len() as u64)
-            .sum::<u64>()
+    let are_appends = first.get_msg_type() == MessageType::MsgAppend
+        && second.get_msg_type() == MessageType::MsgAppend;
+    let end_of_first = match first.entries.last() {
+        Some(last) => (last.index, last.term),
+        None => (first.index, first.log_term),
     };
 
     are_appends
         && first.term == second.term
-        && end == (second.index, second.log_term)
-        && bytes() <= MESSAGE_BYTES_MAX
+        && end_of_first == (second.index, second.log_term)
+        && entry_bytes(first) + entry_bytes(second) <= MESSAGE_BYTES_MAX
+}
+
+fn entry_bytes(message: &Message) -> u64 {
+    message.entries.iter().map(|entry| entry.data.len() as u64).sum()
 }
 
 #[cfg(test)]

@@ -37,21 +37,20 @@ impl RaftReplica {
         let MembershipChange::Remove { id, unavailable } = change else { return Ok(()) };
         // The state machine will refuse the change.
         let Ok(remaining) = self.state.members().with(change) else { return Ok(()) };
-        let progress = |id: &u64| {
-            self.raw.raft.prs().get(*id).filter(|one| one.state == ProgressState::Replicate)
-        };
 
         // The scheduler that made the request may reach voters that the leader doesn't.
         let following: Vec<u64> = remaining
             .voters()
-            .filter(|id| !unavailable.contains(id) && progress(id).is_some())
+            .filter(|id| !unavailable.contains(id) && self.replicated_index(*id).is_some())
             .collect();
         if 2 * following.len() <= remaining.voters().count() {
             return Err(SubmitError::NotReady);
         }
 
-        let successor = following.into_iter().max_by_key(|id| progress(id).map(|one| one.matched));
-        if let Some(successor) = successor.filter(|_| *id == self.id()) {
+        if *id == self.id()
+            && let Some(successor) =
+                following.into_iter().max_by_key(|id| self.replicated_index(*id))
+        {
             self.transfer_leader(successor);
             return Err(SubmitError::NotReady);
         }
@@ -59,24 +58,31 @@ impl RaftReplica {
         Ok(())
     }
 
+    /// Returns how far a member's log matches the leader's, if the leader is streaming entries to it.
+    fn replicated_index(&self, id: u64) -> Option<u64> {
+        let progress = self.raw.raft.prs().get(id)?;
+        if progress.state == ProgressState::Replicate { Some(progress.matched) } else { None }
+    }
+
     /// On the leader, proposes to promote a learner that has caught up. A promotion can't lose the
     /// quorum, because the new voter is available.
     pub(super) fn promote_learner(&mut self) {
-        let raft = &self.raw.raft;
-        let has_caught_up = |id: &u64| {
-            raft.prs().get(*id).is_some_and(|progress| {
-                progress.state == ProgressState::Replicate
-                    && progress.recent_active
-                    && progress.matched + PROMOTION_LAG_MAX >= raft.raft_log.committed
-            })
-        };
-        let learner = self.state.members().learners().find(has_caught_up);
+        let learner = self.state.members().learners().find(|id| self.has_caught_up(*id));
 
         if let Some(id) = learner {
             let op = Op::ChangeMembership(MembershipChange::Promote { id });
             // The next tick tries again.
             drop(self.append(&Command::new(self.state.clock_ms(), op)));
         }
+    }
+
+    fn has_caught_up(&self, id: u64) -> bool {
+        let raft = &self.raw.raft;
+        let Some(progress) = raft.prs().get(id) else { return false };
+
+        progress.state == ProgressState::Replicate
+            && progress.recent_active
+            && progress.matched + PROMOTION_LAG_MAX >= raft.raft_log.committed
     }
 
     /// Passes applied membership changes to Raft. Returns whether there were any.

@@ -24,15 +24,20 @@ pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
         return None;
     }
 
-    let others =
-        state.nodes().values().filter(|node| is_fit(node) && !witness_sets.contains(&node.name));
-    let mut others: Vec<(u64, &NodeName)> =
-        others.map(|node| (digest(node.name.as_str().as_bytes()), &node.name)).collect();
-    others.sort_unstable();
+    let mut candidates: Vec<&NodeName> = state
+        .nodes()
+        .values()
+        .filter(|node| is_fit(node) && !witness_sets.contains(&node.name))
+        .map(|node| &node.name)
+        .collect();
+    candidates.sort_by_cached_key(|name| (digest(name.as_str().as_bytes()), *name));
 
-    let members = retained.into_iter().chain(others.into_iter().map(|(_, name)| name));
-    let members: BTreeSet<NodeName> = members.take(WITNESS_COUNT).cloned().collect();
-    (!members.is_empty() && !members.iter().eq(witness_sets.current())).then_some(members)
+    let members: BTreeSet<NodeName> =
+        retained.into_iter().chain(candidates).take(WITNESS_COUNT).cloned().collect();
+    if members.is_empty() || members.iter().eq(witness_sets.current()) {
+        return None;
+    }
+    Some(members)
 }
 
 /// Returns the drained one of two nodes. If it were a witness, its reboot would leave the other

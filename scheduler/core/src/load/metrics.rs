@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use dray_model::ids::{NodeName, TaskId};
+use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories, UsageHistory};
 use dray_model::{Node, Task, TaskPhase};
 
@@ -64,15 +65,11 @@ impl Metrics {
         let is_saturated = usage.is_saturated(capacity);
         let total = usage.total();
 
-        let recall = |history: Option<UsageHistory>| {
-            let mut history = history.unwrap_or_else(|| UsageHistory::before(now_ms));
-            history.clamp(capacity);
-            history
-        };
-
         for (task, used) in usage.tasks {
-            let new = || (name.clone(), recall(remembered.tasks.remove(&task)).into());
-            let (reporter, history) = self.tasks.entry(task.clone()).or_insert_with(new);
+            let (reporter, history) = self.tasks.entry(task.clone()).or_insert_with(|| {
+                let history = initial_history(remembered.tasks.remove(&task), capacity, now_ms);
+                (name.clone(), Box::new(history))
+            });
             history.record(used, is_saturated, now_ms);
 
             if reporter != name {
@@ -82,8 +79,10 @@ impl Metrics {
             }
         }
 
-        let mut other =
-            self.nodes.remove(name).map_or_else(|| recall(remembered.other), |last| last.other);
+        let mut other = match self.nodes.remove(name) {
+            Some(last) => last.other,
+            None => initial_history(remembered.other, capacity, now_ms),
+        };
         other.record(usage.other, false, now_ms);
         self.nodes.insert(name.clone(), LastReport { at_ms: now_ms, is_saturated, total, other });
 
@@ -128,17 +127,13 @@ impl Metrics {
 
     /// Computes the current load of all nodes and tasks.
     pub fn loads(&self, state: &State, now_ms: u64) -> ClusterLoad {
-        let node_load = |node: &Node| {
-            let last = self
-                .recent(&node.name, now_ms)
-                .filter(|_| !node.silent && state.is_ready(&node.name))?;
-            let cores = node.info.capacity.cpu_millis.max(1) as f32 / 1000.0;
-            let memory_bytes = node.info.capacity.memory_bytes.max(1) as f32;
-            let demand = demand(&last.other, memory_bytes, now_ms);
-            let load = NodeLoad { cores, memory_bytes, demand, is_saturated: last.is_saturated };
-            Some((node.name.clone(), load))
-        };
-        let mut nodes: BTreeMap<_, _> = state.nodes().values().filter_map(node_load).collect();
+        let mut nodes: BTreeMap<_, _> = state
+            .nodes()
+            .values()
+            .filter_map(|node| {
+                self.base_load(state, node, now_ms).map(|load| (node.name.clone(), load))
+            })
+            .collect();
 
         #[expect(
             clippy::disallowed_types,
@@ -147,50 +142,78 @@ impl Metrics {
         let mut by_name: std::collections::HashMap<_, _> = nodes.iter_mut().collect();
 
         // Both maps are sorted by task ID, so they can be merged without lookups.
-        let mut histories = self.tasks.iter().peekable();
-        let task_load = |task: &Task| {
-            while histories.next_if(|(id, _)| **id < task.id).is_some() {}
-            let (_, (_, history)) = histories.next_if(|(id, _)| **id == task.id)?;
-            let migration =
-                task.migration.and_then(|id| state.migration(id)).filter(|m| m.is_undecided());
-            let node = by_name.get_mut(migration.map(|m| &m.target).or(task.node.as_ref())?)?;
-            let mut demand = demand(history, node.memory_bytes, now_ms);
-
-            // Most tasks barely grow, so skip the costly limit lookup for them.
-            if demand.memory_bytes
-                > history.last.unreclaimable_bytes as f32 + 0.01 * node.memory_bytes
-            {
-                demand.memory_bytes =
-                    demand.memory_bytes.min(memory_limit(state, task).unwrap_or(f32::MAX));
-            }
-
-            node.demand.add(&demand, 1.0);
-            Some((
-                task.id.clone(),
-                TaskLoad {
-                    demand,
-                    span_ms: history.span_ms,
-                    volume_bytes: history.last.volume_bytes,
-                },
-            ))
-        };
-
+        let mut histories = self.tasks.iter().map(|(id, (_, history))| (id, history)).peekable();
         let mut tasks = Vec::with_capacity(self.tasks.len());
-        tasks.extend(
-            state
-                .tasks()
-                .values()
-                .map(AsRef::as_ref)
-                .filter(|task| is_running(task))
-                .filter_map(task_load),
-        );
+
+        for task in state.tasks().values().filter(|task| is_running(task)) {
+            while histories.next_if(|(id, _)| **id < task.id).is_some() {}
+            let Some((_, history)) = histories.next_if(|(id, _)| **id == task.id) else { continue };
+            let Some(name) = future_node(state, task) else { continue };
+            let Some(node) = by_name.get_mut(name) else { continue };
+
+            let load = task_load(state, task, history, node.memory_bytes, now_ms);
+            node.demand.add(&load.demand, 1.0);
+            tasks.push((task.id.clone(), load));
+        }
 
         ClusterLoad { nodes, tasks, last_migration: state.migrations().keys().next_back().copied() }
+    }
+
+    /// Returns a node's load without its tasks, or `None` if the node hasn't reported recently.
+    fn base_load(&self, state: &State, node: &Node, now_ms: u64) -> Option<NodeLoad> {
+        let last = self.recent(&node.name, now_ms)?;
+        if node.silent || !state.is_ready(&node.name) {
+            return None;
+        }
+
+        let cores = node.info.capacity.cpu_millis.max(1) as f32 / 1000.0;
+        let memory_bytes = node.info.capacity.memory_bytes.max(1) as f32;
+        let demand = demand(&last.other, memory_bytes, now_ms);
+        Some(NodeLoad { cores, memory_bytes, demand, is_saturated: last.is_saturated })
     }
 
     fn recent(&self, node: &NodeName, now_ms: u64) -> Option<&LastReport> {
         self.nodes.get(node).filter(|last| now_ms <= last.at_ms + REPORT_STALE_MS)
     }
+}
+
+/// Returns the history that an agent remembers, within the node's capacity, or an empty one.
+fn initial_history(
+    remembered: Option<UsageHistory>,
+    capacity: ResourceAmounts,
+    now_ms: u64,
+) -> UsageHistory {
+    let mut history = remembered.unwrap_or_else(|| UsageHistory::before(now_ms));
+    history.clamp(capacity);
+    history
+}
+
+/// Returns the node that a task is migrating to, or else the one that it runs on.
+fn future_node<'a>(state: &'a State, task: &'a Task) -> Option<&'a NodeName> {
+    match task.migration.and_then(|id| state.migration(id)) {
+        Some(migration) if migration.is_undecided() => Some(&migration.target),
+        _ => task.node.as_ref(),
+    }
+}
+
+fn task_load(
+    state: &State,
+    task: &Task,
+    history: &UsageHistory,
+    node_bytes: f32,
+    now_ms: u64,
+) -> TaskLoad {
+    let mut demand = demand(history, node_bytes, now_ms);
+
+    // Most tasks barely grow, so skip the costly limit lookup for them.
+    let is_growing =
+        demand.memory_bytes > history.last.unreclaimable_bytes as f32 + 0.01 * node_bytes;
+    if is_growing {
+        let limit = memory_limit(state, task).unwrap_or(f32::MAX);
+        demand.memory_bytes = demand.memory_bytes.min(limit);
+    }
+
+    TaskLoad { demand, span_ms: history.span_ms, volume_bytes: history.last.volume_bytes }
 }
 
 fn is_running(task: &Task) -> bool {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::node_probe::NodeProbe;
-use dray_model::placement::{Affinity, TopologySpread};
+use dray_model::placement::TopologySpread;
 use dray_model::{MemoryBytes, Node, Task};
 
 use super::snapshot::Horizon;
@@ -59,33 +59,29 @@ impl Constraints {
         needs: TaskRequirements,
     ) -> Constraints {
         let state = snapshot.state();
-        let naming = |list: fn(&Affinity) -> &BTreeSet<WorkloadName>| {
-            state
-                .workloads_with_affinity()
-                .filter(move |other| list(&other.spec.template.affinity).contains(workload))
-                .map(|other| other.name.clone())
-        };
 
-        let avoided = needs
+        // The rules of other workloads bind this one too.
+        let mut avoided = needs.affinity.away_from.clone();
+        let mut followers = Vec::new();
+        for other in state.workloads_with_affinity() {
+            let affinity = &other.spec.template.affinity;
+            if affinity.away_from.contains(workload) {
+                avoided.insert(other.name.clone());
+            }
+            if affinity.with.contains(workload) {
+                followers.push(other.name.clone());
+            }
+        }
+
+        let partners = needs
             .affinity
-            .away_from
+            .with
             .iter()
+            .filter(|partner| can_be_joined(snapshot, partner))
             .cloned()
-            .chain(naming(|rules| &rules.away_from))
             .collect();
-
-        let followers = naming(|rules| &rules.with).collect();
-        let can_be_joined = |task: &Task| {
-            let stays = state.node_of(task).is_some_and(|node| !node.draining);
-            stays && !state.is_vacant(task) && !state.has_exited(task)
-        };
-        let runs = |partner: &&WorkloadName| {
-            snapshot.adds(partner) || state.tasks_of(partner).any(can_be_joined)
-        };
-        let partners = needs.affinity.with.iter().filter(runs).cloned().collect();
-
         let demand = Demand::steady(Reservation::of_requests(needs.amounts).weight);
-        let mut new = Constraints {
+        let mut constraints = Constraints {
             needs,
             demand,
             workload: workload.clone(),
@@ -94,10 +90,13 @@ impl Constraints {
             followers,
             domains: Vec::new(),
         };
-        let rules = new.needs.topology_spread.iter();
-        new.domains = rules.map(|rule| (rule.clone(), new.count_domains(snapshot, rule))).collect();
 
-        new
+        for rule in &constraints.needs.topology_spread {
+            let counts = constraints.count_domains(snapshot, rule);
+            constraints.domains.push((rule.clone(), counts));
+        }
+
+        constraints
     }
 
     /// Counts the workload's other tasks per topology domain (zone, rack and so on). Domains
@@ -213,17 +212,21 @@ impl Constraints {
             self.check_neighbors(snapshot, node, when)?;
         }
 
-        let load = snapshot.load(&node.name).filter(|_| self.needs.source_node.is_some());
-        match load
-            .map(|load| load.memory_headroom_bytes())
-            .filter(|free| *free < self.demand.memory_bytes)
+        // Only the memory of a running task has been measured.
+        if self.needs.source_node.is_some()
+            && let Some(load) = snapshot.load(&node.name)
         {
-            Some(free) => Err(PlacementBlocker::MemoryInUse {
-                needs: mebibytes(self.demand.memory_bytes),
-                free: mebibytes(free),
-            }),
-            None => Ok(()),
+            let needs = self.demand.memory_bytes;
+            let free = load.memory_headroom_bytes();
+            if free < needs {
+                return Err(PlacementBlocker::MemoryInUse {
+                    needs: mebibytes(needs),
+                    free: mebibytes(free),
+                });
+            }
         }
+
+        Ok(())
     }
 
     /// A task goes to a failing node only if it has no better place, since it may still be of some
@@ -306,16 +309,16 @@ impl Constraints {
             return Ok(());
         }
 
-        let is_missing = |partner: &&WorkloadName| {
-            self.others(snapshot, &node.name, partner, Horizon::AfterDepartures) == 0
-        };
-        if let Some(workload) = self.partners.iter().find(is_missing) {
-            return Err(PlacementBlocker::Affinity { workload: workload.clone() });
+        for partner in &self.partners {
+            if self.others(snapshot, &node.name, partner, Horizon::AfterDepartures) == 0 {
+                return Err(PlacementBlocker::Affinity { workload: partner.clone() });
+            }
         }
 
         for (rule, counts) in self.domains.iter().filter(|(rule, _)| rule.strict) {
-            let unlabeled = || PlacementBlocker::Label { label: rule.key.clone() };
-            let value = node.info.labels.get(&rule.key).ok_or_else(unlabeled)?;
+            let Some(value) = node.info.labels.get(&rule.key) else {
+                return Err(PlacementBlocker::Label { label: rule.key.clone() });
+            };
             if counts.get(value) > counts.values().min() {
                 return Err(PlacementBlocker::Skew { key: rule.key.clone() });
             }
@@ -358,6 +361,19 @@ impl Constraints {
         let is_itself = *workload == self.workload && self.needs.source_node.as_ref() == Some(node);
         snapshot.count(node, workload, when).saturating_sub(is_itself.into())
     }
+}
+
+/// Whether a workload has a task, running or planned, that stays on its node.
+fn can_be_joined(snapshot: &ClusterSnapshot<'_>, workload: &WorkloadName) -> bool {
+    if snapshot.adds(workload) {
+        return true;
+    }
+
+    let state = snapshot.state();
+    state.tasks_of(workload).any(|task| {
+        let stays = state.node_of(task).is_some_and(|node| !node.draining);
+        stays && !state.is_vacant(task) && !state.has_exited(task)
+    })
 }
 
 /// Rounds a byte count down to whole MiB for display.

@@ -47,18 +47,22 @@ pub(super) fn unlimited<'a>(
     snapshot: &ClusterSnapshot<'a>,
     tasks: Vec<&'a Task>,
 ) -> Vec<TimeSlot<'a>> {
-    let rates = LinkRates::of(snapshot.state());
-    let migration = |task: &Task| snapshot.state().migration(task.migration?);
-    let slot = |task| TimeSlot {
-        task,
-        transfer: estimate(snapshot, &rates, task, migration(task).map(|running| &running.target))
-            .duration,
-        overrides: MigrationOverrides::default(),
-        is_late: false,
-        trusts_preflight: true,
-    };
+    let state = snapshot.state();
+    let rates = LinkRates::of(state);
 
-    tasks.into_iter().map(slot).collect()
+    let mut slots = Vec::with_capacity(tasks.len());
+    for task in tasks {
+        let migration = task.migration.and_then(|id| state.migration(id));
+        let target = migration.map(|migration| &migration.target);
+        slots.push(TimeSlot {
+            task,
+            transfer: estimate(snapshot, &rates, task, target).duration,
+            overrides: MigrationOverrides::default(),
+            is_late: false,
+            trusts_preflight: true,
+        });
+    }
+    slots
 }
 
 fn policy(state: &State, task: &Task) -> MigrationPolicy {
@@ -77,7 +81,6 @@ pub(super) fn schedule<'a>(
 ) -> Vec<TimeSlot<'a>> {
     let state = snapshot.state();
     let mut slots = unlimited(snapshot, tasks);
-    let policy = |task| policy(state, task);
     slots.sort_by_key(|slot| {
         (slot.task.migration.is_none(), Reverse(state.priority_of(slot.task)), slot.transfer)
     });
@@ -85,37 +88,42 @@ pub(super) fn schedule<'a>(
     // A tenth is kept for the last task's freeze and for errors of the estimates.
     let mut spare = left - left / 10;
     for slot in &mut slots {
-        let started = slot.task.migration.and_then(|id| state.migration(id)?.history.first());
-        let spent = Duration::from_millis(
-            started.map_or(0, |started| now_ms.saturating_sub(started.at_ms)),
-        );
-
         // Pre-copy may send everything twice, and post-copy little more than once.
-        let precopy = (None, 2 * slot.transfer);
-        let postcopy = allows_postcopy(&policy(slot.task))
-            .then_some((Some(MigrationMode::PostCopy), slot.transfer));
-        let needs = [precopy]
-            .into_iter()
-            .chain(postcopy)
-            .map(|(mode, time)| (mode, (time + OVERHEAD).saturating_sub(spent)));
-        match needs.into_iter().find(|(_, time)| *time <= spare) {
-            Some((mode, time)) => (slot.overrides.mode, spare) = (mode, spare - time),
-            None => slot.is_late = true,
+        let spent = migrating_for(state, slot.task, now_ms);
+        let precopy_time = (2 * slot.transfer + OVERHEAD).saturating_sub(spent);
+        let postcopy_time = (slot.transfer + OVERHEAD).saturating_sub(spent);
+
+        if precopy_time <= spare {
+            spare -= precopy_time;
+        } else if postcopy_time <= spare && allows_postcopy(&policy(state, slot.task)) {
+            spare -= postcopy_time;
+            slot.overrides.mode = Some(MigrationMode::PostCopy);
+        } else {
+            slot.is_late = true;
         }
     }
 
     let count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
     for slot in &mut slots {
+        let timeout =
+            if slot.is_late { Duration::ZERO } else { slot.transfer + OVERHEAD + spare / count };
+        let limits = within(&policy(state, slot.task), timeout);
+        slot.overrides = MigrationOverrides { mode: slot.overrides.mode, ..limits };
+
         // The blocker may be a long freeze, which these overrides allow.
         slot.trusts_preflight = slot.is_late;
-        let timeout = slot.transfer + OVERHEAD + spare / count;
-        let timeout = if slot.is_late { Duration::ZERO } else { timeout };
-        slot.overrides =
-            MigrationOverrides { mode: slot.overrides.mode, ..within(&policy(slot.task), timeout) };
     }
 
     slots.sort_by_key(|slot| slot.is_late);
     slots
+}
+
+/// Returns the age of a task's migration, or zero if it has none.
+fn migrating_for(state: &State, task: &Task, now_ms: u64) -> Duration {
+    match task.migration.and_then(|id| state.migration(id)?.history.first()) {
+        Some(started) => Duration::from_millis(now_ms.saturating_sub(started.at_ms)),
+        None => Duration::ZERO,
+    }
 }
 
 /// Returns the overrides with which pre-copy ends after `timeout`. A long freeze is better than the

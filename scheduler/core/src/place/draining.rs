@@ -166,15 +166,20 @@ fn checkpoints_to_copy<'a>(
     node: &'a NodeName,
 ) -> impl Iterator<Item = &'a Checkpoint> {
     let suspended = state.tasks_on(node).filter_map(|task| task.suspended.as_ref());
-    let all = suspended
-        .chain(state.restoring().map(|(_, name)| name))
-        .filter_map(|name| state.checkpoint(name));
-    let is_safe = |holder: &NodeName| {
-        state.node(holder).is_some_and(|other| other.is_ready() && !other.draining)
-    };
-    let is_only_here =
-        move |one: &Checkpoint| one.holders.contains(node) && !one.holders.iter().any(is_safe);
-    all.filter(move |last| last.is_by_drain() && chain(state, last).any(is_only_here))
+    let restoring = state.restoring().map(|(_, name)| name);
+
+    suspended
+        .chain(restoring)
+        .filter_map(|name| state.checkpoint(name))
+        .filter(|checkpoint| checkpoint.is_by_drain())
+        .filter(move |last| chain(state, last).any(|link| depends_on_node(state, link, node)))
+}
+
+/// Whether `node` holds a checkpoint's file, and no node that stays does.
+fn depends_on_node(state: &State, checkpoint: &Checkpoint, node: &NodeName) -> bool {
+    let mut holders = checkpoint.holders.iter().filter_map(|name| state.node(name));
+    checkpoint.holders.contains(node)
+        && !holders.any(|holder| holder.is_ready() && !holder.draining)
 }
 
 /// Returns the tasks that a drain must remove: all except stopped tasks and daemon tasks. Those
@@ -191,20 +196,23 @@ pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> Vec<&'a Task> {
 /// Returns the slots (task names) on a draining node whose volumes must move on their own because
 /// no running task will take them along, each with the reason why they can't move, if any.
 fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<String>)> {
-    let idle =
-        VolumeGroup::on_node(state, node).filter(|group| group.is_idle() && group.must_leave());
-    let blocker = |group: &VolumeGroup<'_>| {
-        let why = if !state.is_ready(node) {
-            "its node is lost"
-        } else if !state.nodes().values().any(|other| group.may_move_to(other)) {
-            "no schedulable node has enough disk space and the required labels"
-        } else {
-            group.first().replication_error.as_deref()?
-        };
-        Some(format!("volume {} can't be migrated: {why}", group.first().id))
+    VolumeGroup::on_node(state, node)
+        .filter(|group| group.is_idle() && group.must_leave())
+        .map(|group| (group.first().id.task.clone(), move_blocker(state, &group)))
+        .collect()
+}
+
+fn move_blocker(state: &State, group: &VolumeGroup<'_>) -> Option<String> {
+    let volume = group.first();
+    let why = if !state.is_ready(&volume.node) {
+        "its node is lost"
+    } else if !state.nodes().values().any(|other| group.may_move_to(other)) {
+        "no schedulable node has enough disk space and the required labels"
+    } else {
+        volume.replication_error.as_deref()?
     };
 
-    idle.map(|group| (group.first().id.task.clone(), blocker(&group))).collect()
+    Some(format!("volume {} can't be migrated: {why}", volume.id))
 }
 
 /// Checks that a drain will remove a task from its node, now or later, and reserves capacity on the
@@ -243,27 +251,59 @@ pub(crate) fn departure(
     let task = slot.task;
     let request =
         MigrationRequest { overrides: &slot.overrides, ..MigrationRequest::new(&task.id) };
-    let restart = |why: String| {
-        restart_target(snapshot, task).map(|target| (Departure::Restart(why), target))
+
+    let refusal = match migration_target(snapshot, slot, request) {
+        Ok(target) if slot.is_late => return Ok(late_departure(snapshot, slot, target)),
+        Ok(target) => return Ok((Departure::Migrate, target)),
+        Err(refusal) => refusal,
+    };
+    if is_transient(state, task, &refusal) {
+        return Err(refusal);
+    }
+
+    // Decided first, because making room changes the snapshot.
+    let fallback = match restart_target(snapshot, task) {
+        Some(target) => Some((Departure::Restart(refusal.to_string()), target)),
+        None => stop(state, task, &refusal),
     };
 
-    let known_blocker = if slot.trusts_preflight { check_preflight(task) } else { Ok(()) };
-    let check =
-        || check_migration(snapshot, request).and_then(|feasible| known_blocker.map(|()| feasible));
-    match drain_retries_exhausted(state, task).map_or_else(check, Err) {
-        Ok(feasible) if slot.is_late => Ok(match checkpoint_base(state, task) {
-            Some(base) => (Departure::Checkpoint(base), feasible.target),
-            None => restart(too_slow(slot)).unwrap_or((Departure::Migrate, feasible.target)),
-        }),
-        Ok(feasible) => Ok((Departure::Migrate, feasible.target)),
-        Err(refusal) if is_transient(state, task, &refusal) => Err(refusal),
-        Err(refusal) => {
-            let fallback = restart(refusal.to_string()).or_else(|| stop(state, task, &refusal));
-            let lacks_room =
-                matches!(refusal, Refusal::NoTarget { .. }) && check_preflight(task).is_ok();
-            let room = if lacks_room { make_room(snapshot, task, request) } else { None };
-            room.or(fallback).ok_or(refusal)
-        }
+    let lacks_room = matches!(refusal, Refusal::NoTarget { .. }) && check_preflight(task).is_ok();
+    if lacks_room && let Some(departure) = make_room(snapshot, task, request) {
+        return Ok(departure);
+    }
+
+    fallback.ok_or(refusal)
+}
+
+fn migration_target(
+    snapshot: &ClusterSnapshot<'_>,
+    slot: &TimeSlot<'_>,
+    request: MigrationRequest<'_>,
+) -> Result<NodeName, Refusal> {
+    if let Some(refusal) = drain_retries_exhausted(snapshot.state(), slot.task) {
+        return Err(refusal);
+    }
+
+    let feasible = check_migration(snapshot, request)?;
+    if slot.trusts_preflight {
+        check_preflight(slot.task)?;
+    }
+    Ok(feasible.target)
+}
+
+/// Decides how a task leaves if its migration to `target` would miss the drain's deadline.
+fn late_departure(
+    snapshot: &ClusterSnapshot<'_>,
+    slot: &TimeSlot<'_>,
+    target: NodeName,
+) -> (Departure, NodeName) {
+    if let Some(base) = checkpoint_base(snapshot.state(), slot.task) {
+        return (Departure::Checkpoint(base), target);
+    }
+
+    match restart_target(snapshot, slot.task) {
+        Some(other) => (Departure::Restart(too_slow(slot)), other),
+        None => (Departure::Migrate, target),
     }
 }
 
@@ -329,23 +369,29 @@ fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeNam
 fn checkpoint_base(state: &State, task: &Task) -> Option<CheckpointName> {
     let workload = state.workload(&task.id.workload)?;
     let node = state.node_of(task)?;
-    let own = || {
-        state
-            .checkpoints()
-            .values()
-            .filter(|c| c.subject.task == task.id && c.reason == CheckpointOrigin::Policy)
-    };
-    let has_failed = own()
-        .any(|c| c.is_by_drain() && c.failure.is_some() && c.created_ms >= node.draining_since_ms);
+    if workload.spec.node_loss() != NodeLossPolicy::Restore || task.revision != workload.revision {
+        return None;
+    }
 
-    let last = own()
-        .filter(|c| c.is_ready() && c.epoch == task.epoch && !c.deleted)
-        .max_by_key(|c| c.created_ms)?;
-    let is_allowed =
-        workload.spec.node_loss() == NodeLossPolicy::Restore && task.revision == workload.revision;
+    let periodic: Vec<&Checkpoint> = state
+        .checkpoints()
+        .values()
+        .filter(|one| one.subject.task == task.id && one.reason == CheckpointOrigin::Policy)
+        .collect();
+    let has_failed_in_this_drain = periodic.iter().any(|one| {
+        one.is_by_drain() && one.failure.is_some() && one.created_ms >= node.draining_since_ms
+    });
+    if has_failed_in_this_drain {
+        return None;
+    }
+
+    let last = periodic
+        .into_iter()
+        .filter(|one| one.is_ready() && one.epoch == task.epoch && !one.deleted)
+        .max_by_key(|one| one.created_ms)?;
     let is_usable = last.holders.contains(&node.name)
         && checkpointing::check(state, &task.id, Some(&last.name)).is_ok();
-    (is_allowed && is_usable && !has_failed).then(|| last.name.clone())
+    if is_usable { Some(last.name.clone()) } else { None }
 }
 
 /// Whether a schedulable node has yet to clean up after an earlier migration of the task.

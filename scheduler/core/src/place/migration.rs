@@ -64,33 +64,32 @@ pub fn check_migration(
 
 /// Checks that a task's manifest and node allow it to migrate, wherever to.
 pub(crate) fn check_allowed(state: &State, task: &Task) -> Result<(), Refusal> {
-    let id = || task.id.clone();
-    let placed = state.node_of(task).zip(state.template_of(task));
-    let (node, template) = placed.ok_or_else(|| Refusal::UnknownTask { task: id() })?;
+    let id = task.id.clone();
+    let (Some(node), Some(template)) = (state.node_of(task), state.template_of(task)) else {
+        return Err(Refusal::UnknownTask { task: id });
+    };
+
     if policy(state, MigrationRequest::new(&task.id))?.mode == MigrationMode::Never {
-        return Err(Refusal::NotMigratable { task: id() });
+        return Err(Refusal::NotMigratable { task: id });
     }
     if task.paused {
-        return Err(Refusal::Paused { task: id() });
+        return Err(Refusal::Paused { task: id });
+    }
+    if let Err(problem) = check_can_dump(node) {
+        return Err(Refusal::SourceUnfit { task: id, node: node.name.clone(), problem });
     }
 
-    check_can_dump(node).map_err(|problem| Refusal::SourceUnfit {
-        task: id(),
-        node: node.name.clone(),
-        problem,
-    })?;
-
-    let mut paths = template.containers.iter().flat_map(|container| &container.host_paths);
-    paths.find(|host| node.info.capabilities.share_at(&host.path).is_none()).map_or(
-        Ok(()),
-        |local| {
+    for mount in template.containers.iter().flat_map(|container| &container.host_paths) {
+        if node.info.capabilities.share_at(&mount.path).is_none() {
             let blocker = format!(
                 "it mounts the host path {}, which {} doesn't share with other nodes",
-                local.path, node.name
+                mount.path, node.name
             );
-            Err(Refusal::Blocked { task: id(), blocker })
-        },
-    )
+            return Err(Refusal::Blocked { task: id, blocker });
+        }
+    }
+
+    Ok(())
 }
 
 /// Checks the result of the periodic preflight. Only drains and the balancer rely on it: it may be
@@ -169,23 +168,27 @@ pub(crate) fn check_migrations(
     overrides: &MigrationOverrides,
     selection: TargetSelection<'_>,
 ) -> Result<Vec<(TaskId, FeasibleMigration)>, Refusal> {
-    let check = |task: &TaskId| {
+    let mut migrations = Vec::new();
+    for id in tasks {
         let target = match selection {
             TargetSelection::Node(target) => Some(target),
-            TargetSelection::Chosen(chosen) => chosen.get(task),
+            TargetSelection::Chosen(chosen) => chosen.get(id),
             TargetSelection::Best => None,
         };
-        let feasible = check_migration(&snapshot, MigrationRequest { task, target, overrides })?;
-
-        if let (TargetSelection::Chosen(_), None) = (selection, target) {
-            return Err(Refusal::Stale { what: format!("no node can run {task}") });
+        let feasible =
+            check_migration(&snapshot, MigrationRequest { task: id, target, overrides })?;
+        if matches!(selection, TargetSelection::Chosen(_)) && target.is_none() {
+            return Err(Refusal::Stale { what: format!("no node can run {id}") });
         }
 
-        snapshot.state().task(task).inspect(|task| snapshot.migrate(task, &feasible.target));
-        Ok((task.clone(), feasible))
-    };
+        // The next task must not count on the same free capacity.
+        if let Some(task) = snapshot.state().task(id) {
+            snapshot.migrate(task, &feasible.target);
+        }
+        migrations.push((id.clone(), feasible));
+    }
 
-    tasks.iter().map(check).collect()
+    Ok(migrations)
 }
 
 /// Chooses the best target node for each task. Returns an empty map unless all tasks can migrate.
@@ -279,12 +282,9 @@ fn check_target<'a>(
         return Err(Refusal::AlreadyOnNode { task: task.clone(), node: target.clone() });
     }
 
-    let unfit = |blocker| Refusal::TargetUnfit {
-        task: task.clone(),
-        node: target.clone(),
-        problem: blocker,
-    };
-    constraints.check(snapshot, node, Horizon::Now).map_err(unfit)?;
+    if let Err(problem) = constraints.check(snapshot, node, Horizon::Now) {
+        return Err(Refusal::TargetUnfit { task: task.clone(), node: target.clone(), problem });
+    }
 
     Ok(node)
 }

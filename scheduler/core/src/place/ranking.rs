@@ -9,7 +9,7 @@ use dray_model::migration::DirtyTracking;
 use dray_model::usage::millis;
 
 use super::params::best_tracking;
-use super::{ClusterSnapshot, Constraints, FilterSummary, Horizon};
+use super::{ClusterSnapshot, Constraints, FilterSummary, Horizon, TaskRequirements};
 use crate::load::NodeLoad;
 use crate::refusal::PlacementBlocker;
 use crate::state::Reservation;
@@ -113,39 +113,61 @@ fn score<'a>(
     constraints: &Constraints,
 ) -> Result<Score<'a>, PlacementBlocker> {
     constraints.check(snapshot, node, Horizon::Now)?;
-    let needs = &constraints.needs;
-    let fit = constraints.fit(snapshot, node);
-    let migration = if needs.source_node.is_some() { needs.restore.as_ref() } else { None };
-    let loads = snapshot.load(&node.name).map(|load| (load, load.with(&constraints.demand)));
-    let reserved = snapshot
-        .reserved(&node.name, Horizon::Now)
-        .plus(Reservation::of_requests(needs.amounts))
-        .permille(node.info.allocatable());
 
-    // A node that has just become hot has little of that in its history.
-    let cost = |load: &NodeLoad| load.cost().max(load.current_cpu_cost());
-    let counted = needs.counted.iter().filter(|(_, count)| **count > 0);
+    let state = snapshot.state();
+    let needs = &constraints.needs;
+    let name = &node.name;
+    let fit = constraints.fit(snapshot, node);
+
+    let reserved =
+        snapshot.reserved(name, Horizon::Now).plus(Reservation::of_requests(needs.amounts));
+    let mut load_permille = reserved.permille(node.info.allocatable());
+    let mut added_cost = 0;
+    if let Some(before) = snapshot.load(name) {
+        let after = before.with(&constraints.demand);
+        added_cost = millis(recent_cost(&after) - recent_cost(before)) / 10;
+        load_permille = load_permille.max(after.utilization_permille());
+    }
+
     Ok(Score {
-        needs_stop_copy: migration.is_some_and(|restore| {
-            best_tracking(&restore.source, &node.info.capabilities) == DirtyTracking::None
-        }),
+        needs_stop_copy: needs_stop_copy(needs, node),
         rules: fit.above_load(),
-        awaits_maintenance: snapshot
-            .state()
+        awaits_maintenance: state
             .open_maintenance()
-            .is_some_and(|open| open.pending.contains(&node.name)),
-        is_unawaited: !constraints.is_awaited(snapshot, &node.name),
-        added_cost: loads.map_or(0, |(before, after)| millis(cost(&after) - cost(before)) / 10),
-        volume_gib: needs.volumes.bytes_to(&node.name) >> 30,
-        activates_node: snapshot.state().balancer().mode == BalancerMode::Consolidate
-            && !snapshot.is_in_use(&node.name),
+            .is_some_and(|open| open.pending.contains(name)),
+        is_unawaited: !constraints.is_awaited(snapshot, name),
+        added_cost,
+        volume_gib: needs.volumes.bytes_to(name) >> 30,
+        activates_node: state.balancer().mode == BalancerMode::Consolidate
+            && !snapshot.is_in_use(name),
         siblings: fit.siblings,
-        is_silent: snapshot.is_silent(&node.name),
-        lacks_volumes: !needs.volumes.has_copy_on(&node.name),
-        counted_free: counted.fold(0, |sum, (name, _)| {
-            snapshot.free_count(node, name, Horizon::Now).saturating_add(sum)
-        }),
-        load_permille: loads.map_or(0, |(_, after)| after.utilization_permille()).max(reserved),
-        node: &node.name,
+        is_silent: snapshot.is_silent(name),
+        lacks_volumes: !needs.volumes.has_copy_on(name),
+        counted_free: counted_free(snapshot, needs, node),
+        load_permille,
+        node: name,
     })
+}
+
+/// A node that has just become hot has little of that in its history.
+fn recent_cost(load: &NodeLoad) -> f32 {
+    load.cost().max(load.current_cpu_cost())
+}
+
+/// Whether the task is migrating, and `target` rules out pre-copy.
+fn needs_stop_copy(needs: &TaskRequirements, target: &Node) -> bool {
+    let Some(restore) = &needs.restore else { return false };
+
+    needs.source_node.is_some()
+        && best_tracking(&restore.source, &target.info.capabilities) == DirtyTracking::None
+}
+
+/// Sums what a node has left of the counted resources that the task needs.
+fn counted_free(snapshot: &ClusterSnapshot<'_>, needs: &TaskRequirements, node: &Node) -> u64 {
+    needs
+        .counted
+        .iter()
+        .filter(|(_, count)| **count > 0)
+        .map(|(resource, _)| snapshot.free_count(node, resource, Horizon::Now))
+        .fold(0, u64::saturating_add)
 }

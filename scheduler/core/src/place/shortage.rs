@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::node::NodeInfo;
+use dray_model::placement::Affinity;
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Template, WorkloadKind, WorkloadSpec};
 
@@ -73,72 +74,13 @@ pub(crate) fn rule_warnings(
     name: &WorkloadName,
     spec: &WorkloadSpec,
 ) -> Vec<String> {
-    let Template { affinity, topology_spread, counted_resources, .. } = &spec.template;
-    let no_node =
-        |has: &dyn Fn(&NodeInfo) -> bool| !state.nodes().values().any(|node| has(&node.info));
-    let mut warnings = Vec::new();
-    for rule in
-        topology_spread.iter().filter(|rule| no_node(&|info| info.labels.contains_key(&rule.key)))
-    {
-        let key = &rule.key;
-        warnings.push(format!(
-            "topologySpread: no node has the label {key}; set it with `clusterctl label node NODE \
-             {key}=a`"
-        ));
-    }
-
-    for rule in affinity.preferred().filter(|rule| no_node(&|info| rule.selects(&info.labels))) {
-        warnings.push(format!("affinity.nodes: no node matches `{rule}`"));
-    }
-
-    for (resource, amount) in counted_resources {
-        if no_node(&|info| info.capabilities.counted.get(resource).unwrap_or(&0) >= amount) {
-            warnings.push(format!(
-                "countedResources: no node offers {amount} {resource} (see `[capacity.counted]` \
-                 in the node agent's config)"
-            ));
-        }
-    }
+    let affinity = &spec.template.affinity;
+    let mut warnings = node_warnings(state, &spec.template);
 
     for other in affinity.with.union(&affinity.away_from).filter(|other| *other != name) {
-        let Some(theirs) = state.workload(other).map(|other| &other.spec.template.affinity) else {
-            if !state.expects_workload(other) {
-                warnings.push(format!(
-                    "affinity: workload {other} not found; the rule applies once it exists"
-                ));
-            }
-            continue;
-        };
-
-        let mut pairs =
-            [(affinity, other, theirs, name), (theirs, name, affinity, other)].into_iter();
-        if pairs.any(|(one, partner, two, avoided)| {
-            one.with.contains(partner) && two.away_from.contains(avoided)
-        }) {
-            warnings.push(format!(
-                "affinity: {name} and {other} have conflicting rules: one sets `with`, the other \
-                 `awayFrom`"
-            ));
-        }
+        warnings.extend(affinity_warning(state, name, affinity, other));
     }
-
-    if let Some(policy) = spec.autoscaling.filter(|_| spec.replicas > 0) {
-        let bounded = policy.clamp(spec.replicas);
-        let target = policy.target_cpu;
-        if bounded != spec.replicas {
-            warnings.push(format!(
-                "autoscaling: the workload will be scaled to {bounded} replicas; change \
-                 minReplicas or maxReplicas instead"
-            ));
-        }
-
-        if no_node(&|info| info.capacity.cpu_millis >= target.0) {
-            warnings.push(format!(
-                "autoscaling.targetCpu: no node has {target} CPUs; specify an amount such as \
-                 500m, not a percentage"
-            ));
-        }
-    }
+    warnings.extend(autoscaling_warnings(state, spec));
 
     let nodes = state.nodes().len();
     if affinity.away_from.contains(name) && spec.replicas as usize > nodes {
@@ -150,4 +92,93 @@ pub(crate) fn rule_warnings(
     }
 
     warnings
+}
+
+/// Warns about the labels and counted resources that no node has.
+fn node_warnings(state: &State, template: &Template) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for rule in &template.topology_spread {
+        let key = &rule.key;
+        if no_node(state, |info| info.labels.contains_key(key)) {
+            warnings.push(format!(
+                "topologySpread: no node has the label {key}; set it with `clusterctl label node \
+                 NODE {key}=a`"
+            ));
+        }
+    }
+
+    for rule in template.affinity.preferred() {
+        if no_node(state, |info| rule.selects(&info.labels)) {
+            warnings.push(format!("affinity.nodes: no node matches `{rule}`"));
+        }
+    }
+
+    for (resource, amount) in &template.counted_resources {
+        if no_node(state, |info| info.capabilities.counted.get(resource).unwrap_or(&0) >= amount) {
+            warnings.push(format!(
+                "countedResources: no node offers {amount} {resource} (see `[capacity.counted]` \
+                 in the node agent's config)"
+            ));
+        }
+    }
+
+    warnings
+}
+
+/// Checks a workload's rule about the workload `other`.
+fn affinity_warning(
+    state: &State,
+    name: &WorkloadName,
+    own: &Affinity,
+    other: &WorkloadName,
+) -> Option<String> {
+    let Some(workload) = state.workload(other) else {
+        if state.expects_workload(other) {
+            return None;
+        }
+        return Some(format!(
+            "affinity: workload {other} not found; the rule applies once it exists"
+        ));
+    };
+
+    let theirs = &workload.spec.template.affinity;
+    let conflicts = (own.with.contains(other) && theirs.away_from.contains(name))
+        || (theirs.with.contains(name) && own.away_from.contains(other));
+    if !conflicts {
+        return None;
+    }
+
+    Some(format!(
+        "affinity: {name} and {other} have conflicting rules: one sets `with`, the other `awayFrom`"
+    ))
+}
+
+fn autoscaling_warnings(state: &State, spec: &WorkloadSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let Some(policy) = spec.autoscaling else { return warnings };
+    if spec.replicas == 0 {
+        return warnings;
+    }
+
+    let bounded = policy.clamp(spec.replicas);
+    if bounded != spec.replicas {
+        warnings.push(format!(
+            "autoscaling: the workload will be scaled to {bounded} replicas; change minReplicas \
+             or maxReplicas instead"
+        ));
+    }
+
+    let target = policy.target_cpu;
+    if no_node(state, |info| info.capacity.cpu_millis >= target.0) {
+        warnings.push(format!(
+            "autoscaling.targetCpu: no node has {target} CPUs; specify an amount such as 500m, \
+             not a percentage"
+        ));
+    }
+
+    warnings
+}
+
+fn no_node(state: &State, matches: impl Fn(&NodeInfo) -> bool) -> bool {
+    !state.nodes().values().any(|node| matches(&node.info))
 }

@@ -162,12 +162,13 @@ impl<'a> ClusterSnapshot<'a> {
         }
 
         let state = self.state;
-        let tasks = state.unsettled().flat_map(|workload| state.tasks_of(&workload.name));
-        let stops = |task: &&Task| {
-            task.desired == DesiredState::Stop && !state.is_vacant(task) && !state.has_exited(task)
-        };
-        for task in tasks.filter(stops) {
-            self.remove(task);
+        for task in state.unsettled().flat_map(|workload| state.tasks_of(&workload.name)) {
+            if task.desired == DesiredState::Stop
+                && !state.is_vacant(task)
+                && !state.has_exited(task)
+            {
+                self.remove(task);
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use dray_model::node_probe::NodeProbe;
 use dray_model::{Task, Workload};
 
 use crate::checkpoints::start_source;
-use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequirements};
+use crate::place::{ClusterSnapshot, Constraints, Horizon, PinnedNode, Ranking, TaskRequirements};
 use crate::state::{State, has_stopped};
 use crate::volume_replication::{FailoverBlocker, VolumeGroup};
 
@@ -147,24 +147,22 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     }
 
     let workload = state.workload(&task.id.workload)?;
-    if let Some(job) =
-        workload.spec.job.as_ref().filter(|_| remaining_parallelism(state, workload) == Some(0))
+    if let Some(job) = &workload.spec.job
+        && remaining_parallelism(state, workload) == Some(0)
     {
         return Some(format!("queued: the job's parallelism is {}", job.parallelism));
     }
 
-    let needs = TaskRequirements::to_start(
-        state,
-        &task.id,
-        &workload.spec,
-        &start_source(state, task, workload),
-    );
-
-    if let Some(pinned) = needs.pinned.as_ref().filter(|pinned| !state.is_ready(&pinned.node)) {
-        let volume = pinned.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
+    let start = start_source(state, task, workload);
+    let needs = TaskRequirements::to_start(state, &task.id, &workload.spec, &start);
+    if let Some(PinnedNode { node, volume }) = &needs.pinned
+        && !state.is_ready(node)
+    {
+        let volume = match volume {
+            Some(volume) => format!(" and holds volume {volume}"),
+            None => String::new(),
+        };
         let failover = failover_hint(state, task).unwrap_or_default();
-        let node = &pinned.node;
-        let volume = volume.unwrap_or_default();
         return Some(format!("waiting for {node}, which is lost{volume}{failover}"));
     }
 
@@ -172,11 +170,19 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
         return Some(format!("waiting for its volumes to move to {node}"));
     }
 
+    capacity_reason(state, task, needs)
+}
+
+/// Explains why no node has room for a task. Returns `None` if one has.
+fn capacity_reason(state: &State, task: &Task, needs: TaskRequirements) -> Option<String> {
     let mut snapshot = ClusterSnapshot::new(state);
-    let constraints = Constraints::new(&snapshot, &workload.name, needs);
-    let waits_for = |node| format!("waiting for tasks to leave {node}");
+    let constraints = Constraints::new(&snapshot, &task.id.workload, needs);
+
     if let Some((node, when)) = constraints.reserve_nominated(&mut snapshot, task) {
-        return (when != Horizon::Now).then(|| waits_for(node));
+        return match when {
+            Horizon::Now => None,
+            Horizon::AfterDepartures => Some(format!("waiting for tasks to leave {node}")),
+        };
     }
     if state.nodes().values().any(|node| constraints.check(&snapshot, node, Horizon::Now).is_ok()) {
         return None;
@@ -184,15 +190,17 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
 
     snapshot.remove_stopping();
     if let Some(node) = constraints.reserve_after_departures(&mut snapshot) {
-        return Some(waits_for(node));
+        return Some(format!("waiting for tasks to leave {node}"));
     }
 
-    let volume = constraints.needs.pinned.as_ref().and_then(|pinned| pinned.volume.as_ref());
-    let remedy = volume.map(|volume| {
-        format!("; run `clusterctl volume move {volume:#} --to NODE` to start it on another node")
-    });
+    let remedy = match &constraints.needs.pinned {
+        Some(PinnedNode { volume: Some(volume), .. }) => format!(
+            "; run `clusterctl volume move {volume:#} --to NODE` to start it on another node"
+        ),
+        _ => String::new(),
+    };
     let ranking = Ranking::new(&snapshot, constraints);
-    Some(format!("unschedulable: {}{}", ranking.tally(), remedy.unwrap_or_default()))
+    Some(format!("unschedulable: {}{remedy}", ranking.tally()))
 }
 
 /// Returns a message suffix that explains why a task with replicated volumes hasn't failed over,

@@ -34,10 +34,13 @@ pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
     let all = checkpoints_by_task(state);
     let mut busy = busy_nodes(state);
     for (task, policy) in tasks_with_policy(state) {
+        let Some(node) = &task.node else { continue };
         let made = all.get(&task.id).map(Vec::as_slice).unwrap_or_default();
-        let idle = task.node.as_ref().filter(|node| !busy.contains(*node));
-        let due = idle.filter(|_| is_due(task, policy, made, now_ms));
-        if let Some(node) = due.filter(|_| plan_next(state, task, policy, made, plan)) {
+        if busy.contains(node) || !is_due(task, policy, made, now_ms) {
+            continue;
+        }
+
+        if plan_next(state, task, policy, made, plan) {
             busy.insert(node);
         }
     }
@@ -47,23 +50,31 @@ pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
 /// `keep` count. Checkpoints that can't currently be restored don't count towards `keep`, and are
 /// never deleted for exceeding it.
 pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
-    let restored: BTreeSet<_> = state.restoring().map(|(_, checkpoint)| checkpoint).collect();
-    let mut delete = |checkpoint: &Checkpoint, reason: String| {
-        if !restored.contains(&checkpoint.name) {
-            plan.push(Op::DeleteCheckpoint { name: checkpoint.name.clone() }, reason);
+    let mut unwanted = Vec::new();
+    for checkpoint in policy_checkpoints(state) {
+        if !has_current_task(state, checkpoint) {
+            unwanted
+                .push((checkpoint, format!("task {} no longer exists", checkpoint.subject.task)));
         }
-    };
-    for orphan in policy_checkpoints(state).filter(|c| !has_current_task(state, c)) {
-        delete(orphan, format!("task {} no longer exists", orphan.subject.task));
     }
 
     let all = checkpoints_by_task(state);
     for (task, policy) in tasks_with_policy(state) {
-        let made = all.get(&task.id).into_iter().flatten();
-        let ready: Vec<_> = made.filter(|c| c.is_ready() && is_available(state, c)).collect();
+        let Some(made) = all.get(&task.id) else { continue };
+        let ready: Vec<&Checkpoint> =
+            made.iter().copied().filter(|one| one.is_ready() && is_available(state, one)).collect();
+
         let surplus = ready.len().saturating_sub(policy.keep as usize);
         for oldest in ready.into_iter().take(surplus) {
-            delete(oldest, format!("the workload's checkpoint policy keeps only {}", policy.keep));
+            let reason = format!("the workload's checkpoint policy keeps only {}", policy.keep);
+            unwanted.push((oldest, reason));
+        }
+    }
+
+    let being_restored: BTreeSet<_> = state.restoring().map(|(_, name)| name).collect();
+    for (checkpoint, reason) in unwanted {
+        if !being_restored.contains(&checkpoint.name) {
+            plan.push(Op::DeleteCheckpoint { name: checkpoint.name.clone() }, reason);
         }
     }
 }

@@ -36,12 +36,12 @@ pub(super) fn plan_drains<'a>(
 ) {
     let state = snapshot.state();
     plan_restores(state, plan);
-    let draining = || state.nodes().values().filter(|node| node.draining);
+    let draining: Vec<&Node> = state.nodes().values().filter(|node| node.draining).collect();
     let outgoing: Vec<&Migration> =
-        draining().flat_map(|node| outgoing(state, &node.name)).collect();
+        draining.iter().flat_map(|node| outgoing(state, &node.name)).collect();
     let mut planned = 0;
 
-    for node in draining() {
+    for node in draining {
         plan_restarts_elsewhere(snapshot, node, plan);
         plan_completion(snapshot, node, plan);
         plan_takeovers(state, node, plan);
@@ -49,25 +49,23 @@ pub(super) fn plan_drains<'a>(
         let (limit, retry_ms) = pace(state, node, config);
         let slots = time_slots(snapshot, &node.name, now_ms);
         let mut sends_large = slots.iter().any(|slot| fills_link(state, slot));
-        let planned_elsewhere = planned;
+        let mut planned_here = 0;
 
         for slot in slots {
+            // Count the migrations that this task has to wait for.
             let lane = Lane { is_drain: true, namespace: slot.task.id.namespace() };
             let awaited = outgoing.iter().filter(|other| !lane.overtakes(other, now_ms));
             let everywhere = planned + awaited.clone().count();
-            let here = planned - planned_elsewhere
-                + awaited.filter(|other| other.source == node.name).count();
+            let here = planned_here + awaited.filter(|other| other.source == node.name).count();
             if node.drain_deadline.is_none()
                 && (here >= limit || everywhere >= config.drain_migrations_max)
             {
                 continue;
             }
 
-            // A user's migration may have been aborted by this drain, or canceled to hold it up.
-            let is_backing_off =
-                failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms))
-                    .any(|failed| MigrationTrigger::of(failed) != MigrationTrigger::User);
-            if is_backing_off || !budgets.allows(slot.task) {
+            if has_failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms))
+                || !budgets.allows(slot.task)
+            {
                 continue;
             }
 
@@ -78,6 +76,7 @@ pub(super) fn plan_drains<'a>(
                     continue;
                 }
                 planned += 1;
+                planned_here += 1;
                 sends_large |= slot.is_large();
             }
 
@@ -87,6 +86,13 @@ pub(super) fn plan_drains<'a>(
             plan_departure(&slot, (how, target), &reason, plan);
         }
     }
+}
+
+/// A user's migration doesn't count: it may have been aborted by this drain, or canceled to hold
+/// the drain up.
+fn has_failed_since(state: &State, task: &TaskId, since_ms: u64) -> bool {
+    failed_since(state, task, since_ms)
+        .any(|failed| MigrationTrigger::of(failed) != MigrationTrigger::User)
 }
 
 /// Returns how many migrations a node's drain runs at once, and after how many milliseconds it

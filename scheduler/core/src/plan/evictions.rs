@@ -68,23 +68,28 @@ fn evict_one<'a>(
     });
     tasks.truncate(4 * DISPLACED_MAX);
 
-    if let Some((task, target)) =
-        tasks.iter().find_map(|task| Some((task, automatic_target(snapshot, task)?)))
-    {
-        budgets.take(task);
-        snapshot.migrate(task, &target);
-        plan.push_migration(&task.id, target, MigrationReason::Eviction { detail: reason });
-    } else if let Some((task, stop)) = tasks
-        .iter()
-        .find_map(|task| Some((task, restart_elsewhere(snapshot, task, fault_since_ms?)?)))
-    {
-        let event = Op::RecordEvent {
-            object: format!("task/{}", task.id),
-            reason: "Evicted".into(),
-            message: format!("{reason}: restarting on another node, because it can't migrate"),
-        };
-        budgets.take(task);
-        plan.push_for(&task.id, Op::Batch { steps: vec![stop, event] }, reason);
+    for task in &tasks {
+        if let Some(target) = automatic_target(snapshot, task) {
+            budgets.take(task);
+            snapshot.migrate(task, &target);
+            plan.push_migration(&task.id, target, MigrationReason::Eviction { detail: reason });
+            return;
+        }
+    }
+
+    // Only a fault of the node justifies a restart.
+    let Some(fault_since_ms) = fault_since_ms else { return };
+    for task in &tasks {
+        if let Some(stop) = restart_elsewhere(snapshot, task, fault_since_ms) {
+            let event = Op::RecordEvent {
+                object: format!("task/{}", task.id),
+                reason: "Evicted".into(),
+                message: format!("{reason}: restarting on another node, because it can't migrate"),
+            };
+            budgets.take(task);
+            plan.push_for(&task.id, Op::Batch { steps: vec![stop, event] }, reason);
+            return;
+        }
     }
 }
 
@@ -97,12 +102,15 @@ fn restart_elsewhere(
 ) -> Option<Op> {
     let state = snapshot.state();
     let spec = &state.workload(&task.id.workload)?.spec;
-    // Otherwise, several tasks would be stopped for the same free capacity.
-    let is_on_its_way =
-        |other: &Task| other.desired == DesiredState::Stop && other.suspended.is_none();
-    if !spec.migration.automatic
-        || task.migration.is_some()
-        || state.tasks_on(task.node.as_ref()?).any(is_on_its_way)
+    let node = task.node.as_ref()?;
+    if !spec.migration.automatic || task.migration.is_some() {
+        return None;
+    }
+
+    // One at a time, or several tasks would be stopped for the same free capacity.
+    if state
+        .tasks_on(node)
+        .any(|other| other.desired == DesiredState::Stop && other.suspended.is_none())
     {
         return None;
     }
@@ -119,9 +127,9 @@ fn restart_elsewhere(
 
     let mut constraints = start_constraints(snapshot, task, spec);
     constraints.needs.pinned = None;
-    Ranking::new(snapshot, constraints)
-        .nodes()
-        .find(|node| task.node.as_ref() != Some(&node.name))?;
+    if Ranking::new(snapshot, constraints).nodes().all(|other| other.name == *node) {
+        return None;
+    }
 
     stop_and_move(snapshot, task)
 }
@@ -220,15 +228,12 @@ fn filling_disk<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Evict
 }
 
 fn is_freeing_disk(state: &State, node: &NodeName) -> bool {
-    let is_about_to_go = |volume: &Volume| {
-        volume.base_on(node).is_some()
-            || volume.retired_replica.as_ref().is_some_and(|retired| retired.node == *node)
-    };
-
     state.volumes().discarded_on(node).next().is_some()
-        || state.volumes().records().values().any(is_about_to_go)
-        || state
-            .migrations()
-            .values()
-            .any(|migration| migration.source == *node && !migration.phase.is_final())
+        || state.volumes().records().values().any(|volume| has_temporary_copy(volume, node))
+        || state.migrations().values().any(|one| one.source == *node && !one.phase.is_final())
+}
+
+fn has_temporary_copy(volume: &Volume, node: &NodeName) -> bool {
+    volume.base_on(node).is_some()
+        || volume.retired_replica.as_ref().is_some_and(|retired| retired.node == *node)
 }

@@ -41,24 +41,32 @@ pub(super) fn plan_runs(state: &State, now_ms: u64, plan: &mut Plan) {
 /// Finishes a job run once its outcome is known.
 fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64, plan: &mut Plan) {
     let tasks: Vec<&Task> = state.desired_tasks_of(workload).collect();
-    let failure = tasks.iter().find_map(|task| task_failure(state, task, now_ms)).or_else(|| {
-        let open = tasks.iter().find(|task| !state.is_done(task))?;
-        Some(failure(&open.id, deadline_failure(workload, run, now_ms)?))
-    });
-    let done = tasks.iter().filter(|task| state.is_done(task)).count();
-    if failure.is_none() && done < workload.slots().len() {
-        return;
+
+    let mut run_failure = tasks.iter().find_map(|task| task_failure(state, task, now_ms));
+    if run_failure.is_none()
+        && let Some(unfinished) = tasks.iter().find(|task| !state.is_done(task))
+        && let Some(reason) = deadline_failure(workload, run, now_ms)
+    {
+        run_failure = Some(failure(&unfinished.id, reason));
     }
 
-    let reason =
-        failure.as_ref().map_or_else(|| "all tasks succeeded".into(), |f| f.reason.clone());
-    let name = workload.name.clone();
-    let revision = workload.revision;
-    plan.push(Op::FinishRun { workload: name, revision, failure: failure.map(Box::new) }, reason);
+    let done = tasks.iter().filter(|task| state.is_done(task)).count();
+    let reason = match &run_failure {
+        Some(failure) => failure.reason.clone(),
+        None if done < workload.slots().len() => return,
+        None => "all tasks succeeded".into(),
+    };
+    let op = Op::FinishRun {
+        workload: workload.name.clone(),
+        revision: workload.revision,
+        failure: run_failure.map(Box::new),
+    };
+    plan.push(op, reason);
 
     // Keep later planners from creating or placing tasks of the finished run.
-    let slots = workload.slots().into_iter();
-    plan.tasks.extend(slots.map(|slot| TaskId { workload: workload.name.clone(), slot }));
+    for slot in workload.slots() {
+        plan.tasks.insert(TaskId { workload: workload.name.clone(), slot });
+    }
 }
 
 /// Returns the failure if a job's task has failed permanently, which fails the whole job run.
@@ -145,13 +153,11 @@ fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan
 /// Stops the tasks of a job's earlier run once a new run has started. They are then placed again
 /// for the new run.
 fn plan_superseded(state: &State, workload: &Workload, plan: &mut Plan) {
-    let is_former = |task: &&Task| {
-        task.revision != workload.revision
-            && task.desired == DesiredState::Run
-            && !state.is_vacant(task)
-    };
-    for task in state.desired_tasks_of(workload).filter(is_former) {
-        let op = Op::StopTask { task: task.id.clone() };
-        plan.push_for(&task.id, op, format!("superseded by run {}", workload.revision));
+    for task in state.desired_tasks_of(workload) {
+        let is_earlier = task.revision != workload.revision;
+        if is_earlier && task.desired == DesiredState::Run && !state.is_vacant(task) {
+            let op = Op::StopTask { task: task.id.clone() };
+            plan.push_for(&task.id, op, format!("superseded by run {}", workload.revision));
+        }
     }
 }

@@ -53,20 +53,16 @@ pub(crate) fn tasks_to_place<'a>(
     state: &'a State,
     workload: &'a Workload,
 ) -> impl Iterator<Item = (&'a Task, TaskRequirements)> {
-    let waiting = state
+    let limit = remaining_parallelism(state, workload).unwrap_or(usize::MAX);
+
+    state
         .waiting_of(workload)
-        .take(remaining_parallelism(state, workload).unwrap_or(usize::MAX));
-    let needs = move |task: &Task| {
-        TaskRequirements::to_start(
-            state,
-            &task.id,
-            &workload.spec,
-            &start_source(state, task, workload),
-        )
-    };
-    waiting
+        .take(limit)
         .filter(|task| task.suspended.is_none() && moving_to(state, task).is_none())
-        .map(move |task| (task, needs(task)))
+        .map(move |task| {
+            let start = start_source(state, task, workload);
+            (task, TaskRequirements::to_start(state, &task.id, &workload.spec, &start))
+        })
 }
 
 /// Places a workload's pending tasks, and returns the constraints of the first few that fit on no
@@ -104,25 +100,28 @@ fn place_pending<'a>(
             && needs.restore.is_none()
             && needs.pinned.is_none()
             && needs.floating_ip == Ok(None);
-        let reused = common.take().filter(|_| is_common);
-        let mut ranking = reused.unwrap_or_else(|| {
-            Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs))
-        });
-        let node = ranking.reserve_best(snapshot);
-        let is_stale = node.is_some() && ranking.constraints.has_domains();
+        let mut ranking = match common.take() {
+            Some(ranking) if is_common => ranking,
+            _ => Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs)),
+        };
 
-        if node.is_none() {
+        // With a topology spread, each placement changes the scores of other nodes.
+        let mut is_outdated = false;
+        if let Some(node) = ranking.reserve_best(snapshot) {
+            place(task, node, plan);
+            is_outdated = ranking.constraints.has_domains();
+        } else {
             plan_volume_move(snapshot, (workload, task), &ranking.constraints, plan);
+            if unplaced.len() < UNPLACED_MAX {
+                unplaced.push(ranking.constraints.clone());
+            }
         }
 
-        match node {
-            Some(node) => place(task, node, plan),
-            None if unplaced.len() < UNPLACED_MAX => unplaced.push(ranking.constraints.clone()),
-            None => {}
+        if is_outdated {
+            ranked += state.nodes().len();
+        } else if is_common {
+            common = Some(ranking);
         }
-
-        ranked += if is_stale { state.nodes().len() } else { 0 };
-        common = (is_common && !is_stale).then_some(ranking);
     }
 
     unplaced

@@ -37,14 +37,17 @@ pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig
             .or_insert_with(|| migration_group::in_progress(state, lane, now_ms));
         let waited_for = waited_for_by_lane.entry(lane).or_default();
         let scopes = migration_group::limit_scopes(members.iter().copied());
-        let full = |scope: &LimitScope<'_>| {
-            let taken = busy.get(scope).unwrap_or(&0) + admitted.get(scope).unwrap_or(&0);
-            waited_for.contains(scope) || taken >= config.limit(state, *scope)
-        };
-        let lacks: Vec<LimitScope<'_>> = scopes.iter().copied().filter(full).collect();
+        let mut full = Vec::new();
+        for &scope in &scopes {
+            let taken = busy.get(&scope).unwrap_or(&0) + admitted.get(&scope).unwrap_or(&0);
+            if waited_for.contains(&scope) || taken >= config.limit(state, scope) {
+                full.push(scope);
+            }
+        }
 
-        if !lacks.is_empty() {
-            let links_only = lacks.into_iter().all(LimitScope::is_link);
+        if !full.is_empty() {
+            // A migration that only waits for a link doesn't hold up the other links of its nodes.
+            let links_only = full.into_iter().all(LimitScope::is_link);
             waited_for.extend(scopes.into_iter().filter(|scope| !links_only || scope.is_link()));
             continue;
         }
@@ -83,11 +86,13 @@ fn reserve_op(
     scopes: &BTreeSet<LimitScope<'_>>,
     config: &PlannerConfig,
 ) -> Op {
-    let node = |scope: &LimitScope<'_>| match scope {
-        LimitScope::Node(node) => Some(((*node).clone(), config.limit(state, *scope))),
-        LimitScope::Link(..) => None,
-    };
-    let limits = scopes.iter().filter_map(node).collect();
+    let mut limits = BTreeMap::new();
+    for &scope in scopes {
+        if let LimitScope::Node(node) = scope {
+            limits.insert(node.clone(), config.limit(state, scope));
+        }
+    }
+
     Op::ReserveMigration { id, limits, link_limit: config.migrations_per_link }
 }
 

@@ -153,7 +153,7 @@ impl<'a> Update<'a> {
             return UpdateAction::Wait;
         }
 
-        let extra = self.workload.surge();
+        // The update doesn't wait for tasks that have no node to run on.
         let mut reasons = PendingReasons::new(self.state);
         let (away, there): (Vec<&Task>, Vec<&Task>) =
             self.state.desired_tasks_of(self.workload).rev().partition(|task| {
@@ -181,7 +181,9 @@ impl<'a> Update<'a> {
                 SlotStatus::Steady if !self.is_surge(task) => steady += 1,
                 SlotStatus::Steady => {}
                 SlotStatus::Progressing => {
-                    unsteady = Some(task).filter(|task| self.runs_new_revision(task)).or(unsteady);
+                    if self.runs_new_revision(task) {
+                        unsteady = Some(task);
+                    }
                     continue;
                 }
             }
@@ -189,16 +191,22 @@ impl<'a> Update<'a> {
             progressing -= 1;
         }
 
-        let is_through = steady == expected - extra && (steady > 0 || away.is_empty());
-        let next = match self.workload.rollout.is_some() && is_through {
-            true => UpdateAction::Settle,
-            false if old.is_empty() => UpdateAction::Wait,
-            false => self.replace(&old, progressing),
-        };
-        let stuck = unsteady
-            .filter(|_| matches!(next, UpdateAction::Wait))
-            .and_then(|task| self.flapping_failure(task));
-        stuck.map_or(next, UpdateAction::Fail)
+        let is_complete =
+            steady == expected - self.workload.surge() && (steady > 0 || away.is_empty());
+        if is_complete && self.workload.rollout.is_some() {
+            return UpdateAction::Settle;
+        }
+
+        let action =
+            if old.is_empty() { UpdateAction::Wait } else { self.replace(&old, progressing) };
+        if matches!(action, UpdateAction::Wait)
+            && let Some(task) = unsteady
+            && let Some(failure) = self.flapping_failure(task)
+        {
+            return UpdateAction::Fail(failure);
+        }
+
+        action
     }
 
     /// Whether a task lacks a node for a reason other than this update.
@@ -317,25 +325,9 @@ impl<'a> Update<'a> {
         let Some(rollout) = self.workload.rollout else { return status_without_rollout(task) };
         let TaskStatus { phase, last_transition_ms, message, last_exit, .. } = &task.observed;
         let min_ready = self.policy().min_ready;
-        let has_ended = last_exit.is_some_and(|exit| exit.at_ms >= rollout.since_ms);
-
-        // A sidecar restarts without its task leaving `Running`.
-        let crashed = task.observed.containers.iter().find_map(|container| {
-            let exit = container.last_exit.filter(|exit| exit.at_ms >= rollout.since_ms)?;
-            (container.running || !exit.success()).then_some((&container.name, exit.code))
-        });
         match phase {
-            TaskPhase::Running if let Some((name, code)) = crashed => SlotStatus::Failed(failure(
-                task,
-                &format!("container {name} exited with code {code}"),
-            )),
-            // The task exited and restarted before its node reported the exit.
-            TaskPhase::Running if task.observed.restarts > 0 && has_ended => {
-                let code = last_exit.map_or(0, |exit| exit.code);
-                SlotStatus::Failed(failure(
-                    task,
-                    &format!("exited with code {code} and was restarted"),
-                ))
+            TaskPhase::Running if let Some(why) = crash_since(task, rollout.since_ms) => {
+                SlotStatus::Failed(failure(task, &why))
             }
             TaskPhase::Running if task.observed.is_ready() => {
                 if self.elapsed(*last_transition_ms) >= min_ready {
@@ -391,6 +383,27 @@ impl<'a> Update<'a> {
     fn policy(&self) -> UpdatePolicy {
         self.workload.spec.update
     }
+}
+
+/// Describes a crash that a running task has had since `since_ms`.
+fn crash_since(task: &Task, since_ms: u64) -> Option<String> {
+    // A sidecar restarts without its task leaving `Running`.
+    for container in &task.observed.containers {
+        if let Some(exit) = container.last_exit
+            && exit.at_ms >= since_ms
+            && (container.running || !exit.success())
+        {
+            return Some(format!("container {} exited with code {}", container.name, exit.code));
+        }
+    }
+
+    // The task may have exited and restarted before its node reported the exit.
+    let exit = task.observed.last_exit?;
+    if task.observed.restarts > 0 && exit.at_ms >= since_ms {
+        return Some(format!("exited with code {} and was restarted", exit.code));
+    }
+
+    None
 }
 
 /// Returns the update status of a task of the current revision if the workload has no [`Rollout`]

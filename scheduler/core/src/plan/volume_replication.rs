@@ -106,21 +106,14 @@ impl<'a> ReplicaPlanner<'a, '_> {
     fn plan_required_replica(&mut self, group: &VolumeGroup<'a>) {
         let id = group.first().id.clone();
         let target = self.target(group);
-        let is_usable = |node: &Node| {
-            !is_past_rebuild_delay(node, self.now_ms, self.config)
-                && !node.disk_pressure
-                && !node.draining
-                && group.fits(node)
-        };
+        let usable = target.filter(|node| self.may_keep_replica(group, node));
 
         // A replica on a node where the task can't start is better than none, until another node is
         // free.
-        let usable = target.filter(|node| is_usable(node));
-        let is_better = |node: &Node| {
-            node.is_schedulable() && group.fits(node) && (usable.is_none() || group.suits(node))
-        };
         if !usable.is_some_and(|node| group.suits(node))
-            && let Some(node) = self.choose(group, is_better)
+            && let Some(node) = self.choose(group, |node| {
+                node.is_schedulable() && group.fits(node) && (usable.is_none() || group.suits(node))
+            })
         {
             let reason = match target {
                 Some(old) if usable.is_some() => format!("the task couldn't start on {}", old.name),
@@ -136,6 +129,13 @@ impl<'a> ReplicaPlanner<'a, '_> {
             let op = Op::RecordReplicationError { id, reason };
             self.push(group, op, "the volume replica is missing or lagging");
         }
+    }
+
+    fn may_keep_replica(&self, group: &VolumeGroup<'a>, node: &Node) -> bool {
+        !is_past_rebuild_delay(node, self.now_ms, self.config)
+            && !node.disk_pressure
+            && !node.draining
+            && group.fits(node)
     }
 
     /// Returns a volume replication problem that is visible in the cluster state: a missing or
@@ -173,22 +173,19 @@ impl<'a> ReplicaPlanner<'a, '_> {
     ) -> Option<NodeName> {
         let state = self.state;
         let counts = self.counts.get_or_insert_with(|| count_replicas(state));
-        let has_capacity = |node: &Node| {
-            self.snapshot.free(node, Horizon::Now).disk_bytes >= group.bytes_needed_on(&node.name)
-        };
-        let others = state.nodes().values().filter(|node| {
-            node.name != group.first().node && is_eligible(node) && has_capacity(node)
-        });
-
-        let best = others.min_by_key(|node| {
-            let has_part = group.volumes().any(|volume| volume.copy_on(&node.name).is_some());
-            (
-                !group.suits(node),
-                !has_part,
-                counts.get(&node.name).copied().unwrap_or(0),
-                &node.name,
-            )
-        })?;
+        let best = state
+            .nodes()
+            .values()
+            .filter(|node| node.name != group.first().node && is_eligible(node))
+            .filter(|node| {
+                let free = self.snapshot.free(node, Horizon::Now);
+                free.disk_bytes >= group.bytes_needed_on(&node.name)
+            })
+            .min_by_key(|node| {
+                let has_part = group.volumes().any(|volume| volume.copy_on(&node.name).is_some());
+                let replica_count = counts.get(&node.name).copied().unwrap_or(0);
+                (!group.suits(node), !has_part, replica_count, &node.name)
+            })?;
         *counts.entry(&best.name).or_default() += group.volumes().count();
         self.snapshot.reserve_disk(&best.name, group.bytes_needed_on(&best.name));
 

@@ -25,13 +25,16 @@ impl State {
     /// Returns on how many percent of the responsive nodes a probe of this kind fails. In a large
     /// cluster, that is estimated from a sample.
     pub(crate) fn failing_percent(&self, probe: &NodeProbe) -> usize {
-        let sample: Vec<&Node> =
-            self.nodes().values().filter(|node| node.is_responsive()).take(SAMPLE_NODES).collect();
-        let fails = |node: &&&Node| {
-            self.faults_of(node).any(|(other, _)| other.condition() == probe.condition())
-        };
+        let mut sampled = 0;
+        let mut failing = 0;
+        for node in self.nodes().values().filter(|node| node.is_responsive()).take(SAMPLE_NODES) {
+            sampled += 1;
+            if self.faults_of(node).any(|(other, _)| other.condition() == probe.condition()) {
+                failing += 1;
+            }
+        }
 
-        100 * sample.iter().filter(fails).count() / sample.len().max(1)
+        100 * failing / usize::max(sampled, 1)
     }
 
     /// Whether a task's node is cut off from an overlay that works for most nodes.

@@ -35,21 +35,22 @@ impl State {
     /// from it.
     pub(crate) fn user_of(&self, image: &Image) -> Option<String> {
         let pinned = image.pinned();
-        let uses = |template: &Template| {
-            template.images().any(|used| used == image.reference || used == pinned)
-        };
+        let names = [image.reference.as_str(), pinned.as_str()];
+        let uses = |template: &Template| template.images().any(|used| names.contains(&used));
 
-        let workload = self.workloads().values().find(|workload| {
-            let revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
-            let mut run = revisions
-                .filter(|(revision, _)| self.is_revision_in_use(&workload.name, **revision));
-            uses(&workload.spec.template) || run.any(|(_, template)| uses(template))
-        });
+        for workload in self.workloads().values() {
+            let name = &workload.name;
+            let revisions = self.tables.templates.get(name).into_iter().flatten();
+            let mut in_use =
+                revisions.filter(|(revision, _)| self.is_revision_in_use(name, **revision));
+            if uses(&workload.spec.template) || in_use.any(|(_, template)| uses(template)) {
+                return Some(format!("workload/{name}"));
+            }
+        }
 
-        let checkpoint = || self.checkpoints().values().find(|c| uses(&c.subject.spec.template));
-        let workload = workload.map(|workload| format!("workload/{}", workload.name));
-        workload
-            .or_else(|| checkpoint().map(|checkpoint| format!("checkpoint/{}", checkpoint.name)))
+        let checkpoint =
+            self.checkpoints().values().find(|one| uses(&one.subject.spec.template))?;
+        Some(format!("checkpoint/{}", checkpoint.name))
     }
 
     /// Returns a copy of a task template with each known container image pinned to its current

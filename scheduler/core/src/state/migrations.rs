@@ -117,11 +117,9 @@ impl Migrations {
 
     /// Removes a namespace's finished migrations, and returns their IDs.
     pub(super) fn forget(&mut self, namespace: &str) -> Vec<MigrationId> {
-        let is_inside = |id: &MigrationId| {
-            self.records.get(id).is_some_and(|one| one.task.namespace() == namespace)
-        };
-        let (forgotten, kept): (Vec<_>, Vec<_>) =
-            self.finished.iter().copied().partition(is_inside);
+        let (forgotten, kept): (Vec<_>, Vec<_>) = self.finished.iter().copied().partition(|id| {
+            self.records.get(id).is_some_and(|migration| migration.task.namespace() == namespace)
+        });
 
         self.finished = kept.into();
         for id in &forgotten {

@@ -15,23 +15,18 @@ use crate::outcome::Change;
 
 /// Returns the objects of an empty cluster.
 pub(super) fn initial() -> OrdMap<String, StoredObject> {
-    let objects = [
-        (
-            namespace::DEFAULT,
-            ObjectSpec::Namespace(NamespaceSpec {
-                policy: NamespacePolicy::permissive(),
-                ..Default::default()
-            }),
-        ),
+    let open = NamespaceSpec { policy: NamespacePolicy::permissive(), ..Default::default() };
+    let specs = [
+        (namespace::DEFAULT, ObjectSpec::Namespace(open)),
         (FIRST_ADMIN, ObjectSpec::User(UserSpec::admin())),
     ];
 
-    let define = |(name, spec): (&str, _)| ObjectDefinition {
-        name: name.into(),
-        labels: Labels::new(),
-        spec,
-    };
-    objects.map(define).into_iter().map(|one| (one.key(), StoredObject::new(one, 0))).collect()
+    let mut objects = OrdMap::new();
+    for (name, spec) in specs {
+        let definition = ObjectDefinition { name: name.into(), labels: Labels::new(), spec };
+        objects.insert(definition.key(), StoredObject::new(definition, 0));
+    }
+    objects
 }
 
 impl State {

@@ -1,6 +1,7 @@
 //! The cluster's secrets: storage, which objects use them, and retention of previous values.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ptr;
 use std::sync::Arc;
 
 use dray_model::ids::{NodeName, WorkloadName};
@@ -30,40 +31,47 @@ impl State {
     /// Returns the workloads, checkpoints and other objects that use a secret, formatted like
     /// `workload/shop`. Workloads that are being deleted don't count.
     pub fn users_of_secret(&self, id: &SecretId) -> Vec<String> {
-        let uses = |template: &Template| template.sources().any(|source| source.id == *id);
-        let needs = |workload: &&Workload| {
-            let from = workload.rollout.and_then(|rollout| rollout.from);
-            let is_needed = |revision| {
-                from == Some(revision) || self.is_revision_in_use(&workload.name, revision)
-            };
-            let mut revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
+        let mut users = Vec::new();
+        for workload in self.workloads_in(namespace::of(&id.name)) {
+            if !workload.deleting && self.needs_secret(workload, id) {
+                users.push(format!("workload/{}", workload.name));
+            }
+        }
 
-            let certificates = workload
-                .spec
-                .ingress
-                .iter()
-                .filter_map(|route| route.tls_secret(workload.name.namespace()));
-            certificates.into_iter().any(|secret| secret == *id)
-                || uses(&workload.spec.template)
-                || revisions.any(|(of, template)| is_needed(*of) && uses(template))
-        };
+        for checkpoint in self.checkpoints().values() {
+            if uses_secret(&checkpoint.subject.spec.template, id) {
+                users.push(format!("checkpoint/{}", checkpoint.name));
+            }
+        }
 
-        let workloads = self
-            .workloads_in(namespace::of(&id.name))
-            .filter(|workload| !workload.deleting)
-            .filter(needs);
-        let checkpoints = self
-            .checkpoints()
-            .values()
-            .filter(|checkpoint| uses(&checkpoint.subject.spec.template));
+        for (key, object) in self.objects() {
+            if object.definition.secret().as_ref() == Some(id) {
+                users.push(key.clone());
+            }
+        }
 
-        let workloads = workloads.map(|workload| format!("workload/{}", workload.name));
-        let checkpoints = checkpoints.map(|checkpoint| format!("checkpoint/{}", checkpoint.name));
-        let objects = self
-            .objects()
+        users
+    }
+
+    /// Whether a secret is used by a workload's spec, by a revision that still runs, or by the one
+    /// that a failed update would roll back to.
+    fn needs_secret(&self, workload: &Workload, id: &SecretId) -> bool {
+        let Workload { name, spec, .. } = workload;
+        let is_certificate = spec
+            .ingress
             .iter()
-            .filter(|(_, object)| object.definition.secret().as_ref() == Some(id));
-        workloads.chain(checkpoints).chain(objects.map(|(key, _)| key.clone())).collect()
+            .any(|route| route.tls_secret(name.namespace()).as_ref() == Some(id));
+        if is_certificate || uses_secret(&spec.template, id) {
+            return true;
+        }
+
+        let Some(revisions) = self.tables.templates.get(name) else { return false };
+        let rollback_target = workload.rollout.and_then(|rollout| rollout.from);
+        revisions.iter().any(|(&revision, template)| {
+            let is_needed =
+                rollback_target == Some(revision) || self.is_revision_in_use(name, revision);
+            is_needed && uses_secret(template, id)
+        })
     }
 
     /// Whether a node may fetch a secret value: a task that runs on the node or is migrating to it
@@ -129,38 +137,51 @@ impl State {
     /// Removes those previous values of a secret that no workload, revision or checkpoint refers to
     /// anymore.
     pub(crate) fn prune_previous_values(&mut self, id: &SecretId) {
-        let Some(secret) = self.secret(id).filter(|secret| !secret.previous.is_empty()) else {
+        let Some(secret) = self.secret(id) else { return };
+        if secret.previous.is_empty() {
             return;
-        };
+        }
 
-        let workloads = || self.workloads_in(namespace::of(&id.name));
-        let revisions =
-            workloads().filter_map(|workload| self.tables.templates.get(&workload.name));
-        let revisions = revisions.flat_map(|revisions| revisions.values()).map(Arc::as_ref);
-        let specs = workloads().map(|workload| &workload.spec);
-        let specs =
-            specs.chain(self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec));
-        let sources = revisions.chain(specs.map(|spec| &spec.template)).flat_map(Template::sources);
-        let distinct: BTreeMap<_, _> = sources
+        // Many templates have the same references, so resolve each only once.
+        let distinct: BTreeMap<_, _> = self
+            .stored_templates(namespace::of(&id.name))
+            .into_iter()
+            .flat_map(Template::sources)
             .filter(|source| source.id == *id)
             .map(|source| ((&source.key, source.pin), source))
             .collect();
-
-        let meant: BTreeSet<_> = distinct
+        let referenced: BTreeSet<*const SealedValues> = distinct
             .values()
             .filter_map(|source| secret.version(source))
-            .map(std::ptr::from_ref)
+            .map(ptr::from_ref)
             .collect();
 
-        let former = secret
+        let kept = secret
             .previous
             .iter()
-            .filter(|values| meant.contains(&std::ptr::from_ref(*values)))
+            .filter(|values| referenced.contains(&ptr::from_ref(*values)))
             .cloned()
             .collect();
         if let Some(secret) = self.tables.secrets.get_mut(&id.to_string()) {
-            secret.previous = former;
+            secret.previous = kept;
         }
+    }
+
+    /// Returns the templates of a namespace's workloads and revisions, and of all checkpoints.
+    fn stored_templates<'a>(&'a self, namespace: &'a str) -> Vec<&'a Template> {
+        let mut templates = Vec::new();
+        for workload in self.workloads_in(namespace) {
+            templates.push(&workload.spec.template);
+            if let Some(revisions) = self.tables.templates.get(&workload.name) {
+                templates.extend(revisions.values().map(Arc::as_ref));
+            }
+        }
+
+        for checkpoint in self.checkpoints().values() {
+            templates.push(&checkpoint.subject.spec.template);
+        }
+
+        templates
     }
 
     /// Updates which versions of secret values all revisions of a workload are pinned to, without
@@ -194,4 +215,8 @@ impl State {
         template
             .with_pins(|source, _| source.fingerprint(self.secret(&source.id)?.version(source)?))
     }
+}
+
+fn uses_secret(template: &Template, id: &SecretId) -> bool {
+    template.sources().any(|source| source.id == *id)
 }

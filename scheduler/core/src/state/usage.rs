@@ -157,11 +157,17 @@ pub(super) struct AllocationIndex {
 /// Returns a template's effective requests: per resource, the sum over the containers that run
 /// together, or the largest init container's request if that is higher.
 pub(crate) fn effective_requests(template: &Template) -> ResourceAmounts {
-    let of = |init| {
-        template.containers.iter().filter(move |one| one.is_init == init).map(container_requests)
-    };
-    let together = of(false).fold(ResourceAmounts::default(), ResourceAmounts::plus);
-    of(true).fold(together, |most, init| most.plus(init.minus(most)))
+    let mut requests = ResourceAmounts::default();
+    for container in template.containers.iter().filter(|container| !container.is_init) {
+        requests = requests.plus(container_requests(container));
+    }
+
+    for init in template.containers.iter().filter(|container| container.is_init) {
+        let excess = container_requests(init).minus(requests);
+        requests = requests.plus(excess);
+    }
+
+    requests
 }
 
 /// Returns a container's resource requests. A missing request defaults to the limit.

@@ -275,20 +275,28 @@ impl State {
     }
 
     fn prune_templates(&mut self, name: &WorkloadName) {
-        let workload = self.tables.workloads.get(name);
-        let is_known = |revision: u64| {
-            workload.is_some_and(|w| w.revision == revision || w.revisions.contains_key(&revision))
-        };
-        let is_needed =
-            |revision: &u64| is_known(*revision) || self.progress.has_revision(name, *revision);
+        let Some(templates) = self.tables.templates.get(name) else { return };
+        let unused: Vec<u64> = templates
+            .keys()
+            .copied()
+            .filter(|revision| !self.needs_template(name, *revision))
+            .collect();
 
         // Only a real change is written, because any write copies the tree nodes that a clone
         // shares.
-        if self.tables.templates.get(name).is_some_and(|templates| !templates.keys().all(is_needed))
+        if !unused.is_empty()
             && let Some(templates) = self.tables.templates.get_mut(name)
         {
-            templates.retain(|revision, _| is_needed(revision));
+            templates.retain(|revision, _| !unused.contains(revision));
         }
+    }
+
+    /// Whether a revision is current, is in the workload's history, or still has a task.
+    fn needs_template(&self, name: &WorkloadName, revision: u64) -> bool {
+        let is_known = self.workload(name).is_some_and(|workload| {
+            workload.revision == revision || workload.revisions.contains_key(&revision)
+        });
+        is_known || self.progress.has_revision(name, revision)
     }
 
     /// Creates or updates a task.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment, ImageAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin};
+use dray_model::ids::CheckpointName;
 use dray_model::image::{self, Image};
 use dray_model::{Checkpoint, CheckpointPhase, NodeName};
 use imbl::OrdMap;
@@ -35,31 +36,33 @@ impl<'a> Adoption<'a> {
                     charge: None,
                 };
 
-                // Only a node that lacks an image is told where to get it.
-                images
-                    .entry(new.pinned())
-                    .or_insert(new)
-                    .holders
-                    .extend(holders.is_empty().then(|| (*node).clone()));
+                let image = images.entry(new.pinned()).or_insert(new);
 
+                // Only a node that lacks an image is told where to get it.
+                if holders.is_empty() {
+                    image.holders.insert((*node).clone());
+                }
                 tags.insert(reference, digest);
             }
         }
 
-        let name = |(pinned, one): (String, Image)| {
-            let tag = image::name(&pinned);
-            let reference =
-                if tags.get(tag) == Some(&&*one.digest) { tag.to_owned() } else { pinned };
-            (reference.clone(), Image { reference, ..one })
-        };
-        self.new.images =
-            images.into_iter().filter(|(_, one)| !one.holders.is_empty()).map(name).collect();
+        self.new.images.clear();
+        for (pinned, one) in images {
+            if one.holders.is_empty() {
+                continue;
+            }
 
-        let digests = |all: &OrdMap<String, Image>| -> BTreeMap<_, _> {
-            let tagged = all.values().filter(|one| !one.is_superseded());
-            tagged.map(|one| (one.reference.clone(), one.digest.clone())).collect()
-        };
-        self.describe(Change::Image, &digests(self.old.images()), &digests(&self.new.images));
+            let tag = image::name(&pinned);
+            let is_tagged = tags.get(tag).is_some_and(|digest| **digest == *one.digest);
+            let reference = if is_tagged { tag.to_owned() } else { pinned };
+            self.new.images.insert(reference.clone(), Image { reference, ..one });
+        }
+
+        self.describe(
+            Change::Image,
+            &image_digests(self.old.images()),
+            &image_digests(&self.new.images),
+        );
     }
 
     pub(super) fn adopt_checkpoints(&mut self) {
@@ -87,17 +90,9 @@ impl<'a> Adoption<'a> {
             }
         }
 
-        let files = |all: &OrdMap<_, Checkpoint>| -> BTreeMap<_, _> {
-            all.values()
-                .filter_map(|one| Some((one.name.clone(), one.file.clone()?.digest)))
-                .collect()
-        };
-
-        self.describe(
-            Change::Checkpoint,
-            &files(self.old.checkpoints()),
-            &files(&self.new.checkpoints),
-        );
+        let old = checkpoint_digests(self.old.checkpoints());
+        let new = checkpoint_digests(&self.new.checkpoints);
+        self.describe(Change::Checkpoint, &old, &new);
     }
 
     fn adopt_checkpoint(
@@ -112,12 +107,14 @@ impl<'a> Adoption<'a> {
             .get(&assigned.checkpoint)
             .filter(|known| known.file.as_ref().is_some_and(|own| own.digest == file.digest));
 
-        // A user's checkpoint is never pruned.
-        let new = || Checkpoint {
-            reason: CheckpointOrigin::User,
-            ..checkpoint_of_file(&assigned.checkpoint, assigned.subject.clone(), node, file)
+        let mut checkpoint = match known {
+            Some(known) => known.clone(),
+            // A user's checkpoint is never pruned.
+            None => Checkpoint {
+                reason: CheckpointOrigin::User,
+                ..checkpoint_of_file(&assigned.checkpoint, assigned.subject.clone(), node, file)
+            },
         };
-        let mut checkpoint = known.cloned().unwrap_or_else(new);
 
         // A node that lacks the file says so when it connects.
         checkpoint.holders.insert(node.clone());
@@ -141,4 +138,25 @@ impl<'a> Adoption<'a> {
             self.note(&object(name.clone()), change);
         }
     }
+}
+
+/// Maps each tag to its digest.
+fn image_digests(images: &OrdMap<String, Image>) -> BTreeMap<String, String> {
+    images
+        .values()
+        .filter(|image| !image.is_superseded())
+        .map(|image| (image.reference.clone(), image.digest.clone()))
+        .collect()
+}
+
+fn checkpoint_digests(
+    checkpoints: &OrdMap<CheckpointName, Checkpoint>,
+) -> BTreeMap<CheckpointName, String> {
+    let mut digests = BTreeMap::new();
+    for checkpoint in checkpoints.values() {
+        if let Some(file) = &checkpoint.file {
+            digests.insert(checkpoint.name.clone(), file.digest.clone());
+        }
+    }
+    digests
 }

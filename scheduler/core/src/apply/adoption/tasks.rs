@@ -28,43 +28,26 @@ pub(super) type Claims<'a> = BTreeMap<&'a TaskId, Claim<'a>>;
 
 impl<'a> Adoption<'a> {
     pub(super) fn choose_claims(&mut self) -> Claims<'a> {
-        let mut all = Vec::new();
-        for (node, report) in self.ahead.clone() {
-            let is_usable =
-                |claim: &Claim<'_>| !self.is_late(report) || !self.reuses_revision(claim.task);
-            let (usable, conflicting): (Vec<_>, Vec<_>) =
-                self.claims_in(node, report).partition(is_usable);
-            all.extend(usable);
+        let all = self.usable_claims();
 
-            for Claim { node, task } in conflicting {
-                let change = format!(
-                    "will be stopped on {node}: the cluster has another revision {}",
-                    task.revision
-                );
-                self.note(&Change::Task(task.task.clone()), change);
-            }
-        }
-
+        // The highest epoch wins.
         let mut claims = Claims::new();
-        for claim in
-            all.iter().filter(|claim| self.is_plausible(claim) && !self.is_outranked_by_log(claim))
-        {
+        for claim in &all {
+            if !self.is_plausible(claim) || self.is_outranked_by_log(claim) {
+                continue;
+            }
+
             let best = claims.entry(&claim.task.task).or_insert(*claim);
             if claim.task.epoch > best.task.epoch {
                 *best = *claim;
             }
         }
 
+        let mut ips: BTreeSet<_> = self.new.nodes.values().map(|node| node.overlay_ip).collect();
+        ips.extend(self.ips_in_use(&claims));
+
         // A node that was cut off may still have a deleted task whose IP was reused. The newer
         // report comes first.
-        let mut ips: BTreeSet<_> = self
-            .new
-            .nodes
-            .values()
-            .map(|node| node.overlay_ip)
-            .chain(self.ips_in_use(&claims))
-            .collect();
-
         let mut winners = Claims::new();
         for claim in all {
             let Some((id, best)) = claims.remove_entry(&claim.task.task) else { continue };
@@ -80,30 +63,48 @@ impl<'a> Adoption<'a> {
         winners
     }
 
+    /// Returns the claims of all nodes that are ahead, except late ones whose revision number has
+    /// been reused.
+    fn usable_claims(&mut self) -> Vec<Claim<'a>> {
+        let mut usable = Vec::new();
+        for (node, report) in self.ahead.clone() {
+            for claim in self.claims_in(node, report) {
+                if self.is_late(report) && self.reuses_revision(claim.task) {
+                    let change = format!(
+                        "will be stopped on {}: the cluster has another revision {}",
+                        claim.node, claim.task.revision
+                    );
+                    self.note(&Change::Task(claim.task.task.clone()), change);
+                } else {
+                    usable.push(claim);
+                }
+            }
+        }
+        usable
+    }
+
     /// A source may have heard of a commit that its target hasn't, so its report also speaks for
     /// the target.
-    fn claims_in(
-        &self,
-        node: &'a NodeName,
-        report: &'a Assignment,
-    ) -> impl Iterator<Item = Claim<'a>> {
-        let of_target = |sent: &'a MigrationAssignment| {
-            let task = match self.reports.get(&sent.peer) {
-                Some(target) => {
-                    &target.migrations.get(&sent.migration).filter(|own| own.peer == *node)?.task
-                }
-                None => &sent.task,
-            };
-            Some(Claim { node: &sent.peer, task })
-        };
+    fn claims_in(&self, node: &'a NodeName, report: &'a Assignment) -> Vec<Claim<'a>> {
+        let mut claims: Vec<_> = report.tasks.values().map(|task| Claim { node, task }).collect();
 
-        let sent = committed(report)
-            .filter(|m| m.side == Side::Source && m.phase == MigrationPhase::Committed);
-        report
-            .tasks
-            .values()
-            .map(move |task| Claim { node, task })
-            .chain(sent.filter_map(of_target))
+        for sent in committed(report) {
+            if sent.side != Side::Source || sent.phase != MigrationPhase::Committed {
+                continue;
+            }
+
+            // A target that has reported must know the migration too.
+            let task = match self.reports.get(&sent.peer) {
+                None => &sent.task,
+                Some(&target) => match target.migrations.get(&sent.migration) {
+                    Some(received) if received.peer == *node => &received.task,
+                    _ => continue,
+                },
+            };
+            claims.push(Claim { node: &sent.peer, task });
+        }
+
+        claims
     }
 
     /// The IPs of the unclaimed tasks on nodes that have seen later entries than all nodes that are
@@ -131,11 +132,11 @@ impl<'a> Adoption<'a> {
     /// Whether the log has a later owner, who agrees. Without that, the entry may never have been
     /// committed.
     fn is_outranked_by_log(&self, claim: &Claim<'_>) -> bool {
-        let later = self.old.task(&claim.task.task).filter(|task| task.epoch > claim.task.epoch);
-        let confirmed = |task: &Task| {
-            Some(self.reports.get(task.node.as_ref()?)?.tasks.get(&task.id)?.epoch == task.epoch)
-        };
-        later.and_then(confirmed) == Some(true)
+        let Some(logged) = self.old.task(&claim.task.task) else { return false };
+        let Some(owner) = &logged.node else { return false };
+
+        let reported = self.reports.get(owner).and_then(|report| report.tasks.get(&logged.id));
+        logged.epoch > claim.task.epoch && reported.is_some_and(|task| task.epoch == logged.epoch)
     }
 
     pub(super) fn adopt_tasks(&mut self, claims: &Claims<'a>) {
@@ -245,12 +246,14 @@ impl<'a> Adoption<'a> {
     /// its source.
     pub(super) fn adopt_migrations(&mut self) {
         let now_ms = self.new.clock_ms;
-        let is_outdated = |m: &&Migration| {
-            self.ahead_nodes.contains(&m.source) || self.ahead_nodes.contains(&m.target)
-        };
-        let open = self.old.migrations().values().filter(|m| !m.phase.is_final());
+        for migration in self.old.migrations().values() {
+            let is_outdated = self.ahead_nodes.contains(&migration.source)
+                || self.ahead_nodes.contains(&migration.target);
+            if migration.phase.is_final() || !is_outdated {
+                continue;
+            }
 
-        for mut migration in open.filter(is_outdated).cloned().collect::<Vec<_>>() {
+            let mut migration = migration.clone();
             migration.advance(MigrationPhase::Cleaned, now_ms);
             if let Some(task) = self.new.tasks.get_mut(&migration.task).map(Arc::make_mut) {
                 task.migration.take_if(|id| *id == migration.id);
@@ -270,19 +273,18 @@ impl<'a> Adoption<'a> {
         let id = assigned.migration;
         let phase = assigned.phase;
         let (source, target) = sides(reporter, assigned);
-        let is_current = |task: &&mut Task| {
-            task.node.as_ref() == Some(target) && task.epoch == assigned.task.epoch
-        };
-        let task =
-            self.new.tasks.get_mut(&assigned.task.task).map(Arc::make_mut).filter(is_current);
+        if id.0 > COUNTER_MAX || !self.new.nodes.contains_key(source) {
+            return;
+        }
 
-        let Some(task) =
-            task.filter(|_| id.0 <= COUNTER_MAX && self.new.nodes.contains_key(source))
-        else {
+        let Some(task) = self.new.tasks.get_mut(&assigned.task.task).map(Arc::make_mut) else {
             return;
         };
+        if task.node.as_ref() != Some(target) || task.epoch != assigned.task.epoch {
+            return;
+        }
 
-        task.migration = Some(id).filter(|_| phase == MigrationPhase::Committed);
+        task.migration = if phase == MigrationPhase::Committed { Some(id) } else { None };
         self.new.migrations.reopen(Migration {
             id,
             group: None,
@@ -327,13 +329,17 @@ fn sides<'a>(
 fn status(assigned: &TaskAssignment, same: Option<&Task>, now_ms: u64) -> TaskStatus {
     let may_not_have_run =
         assigned.restore.is_some() || assigned.volumes.iter().any(|volume| !volume.used);
-    let phase = match (assigned.finished, may_not_have_run) {
-        (true, _) => TaskPhase::Exited,
-        (false, true) => TaskPhase::Preparing,
-        (false, false) => TaskPhase::Running,
+    let phase = if assigned.finished {
+        TaskPhase::Exited
+    } else if may_not_have_run {
+        TaskPhase::Preparing
+    } else {
+        TaskPhase::Running
     };
-    let known = same.map(|task| task.observed.clone()).filter(|known| known.phase == phase);
-    let assumed =
-        || TaskStatus { phase, last_transition_ms: now_ms, ..TaskStatus::pending(now_ms, "") };
-    TaskStatus { restarts: assigned.restarts, ..known.unwrap_or_else(assumed) }
+
+    let status = match same {
+        Some(task) if task.observed.phase == phase => task.observed.clone(),
+        _ => TaskStatus { phase, last_transition_ms: now_ms, ..TaskStatus::pending(now_ms, "") },
+    };
+    TaskStatus { restarts: assigned.restarts, ..status }
 }

@@ -27,51 +27,44 @@ impl<'a> Adoption<'a> {
     pub(super) fn adopt_volumes(&mut self, claims: &Claims<'a>) {
         // The lost entries may have made a discarded directory the only current copy.
         self.new.volumes.discarded.clear();
-        let claimed: BTreeSet<_> = claims
+
+        let claimed_dirs: BTreeSet<_> = claims
             .values()
             .flat_map(|claim| claim.task.volumes.iter().map(|one| &one.dir))
             .collect();
-        let is_claimed = |id: &VolumeId| {
-            !id.is_detached()
-                && claims.get(&id.task).is_some_and(|claim| claim.task.template.has_volumes())
-        };
-
-        for volume in self
-            .old
-            .volumes()
-            .records()
-            .values()
-            .filter(|one| claimed.contains(&one.dir) || is_claimed(&one.id))
-        {
-            self.new.volumes.records.remove(&volume.id);
+        for volume in self.old.volumes().records().values() {
+            if claimed_dirs.contains(&volume.dir) || is_claimed(claims, &volume.id) {
+                self.new.volumes.records.remove(&volume.id);
+            }
         }
 
         for claim in claims.values() {
             self.adopt_volumes_of(*claim);
         }
-
         if !self.ahead.is_empty() {
-            let is_complete = self.old.missing_nodes().is_empty();
-            let all = self.candidates();
-            for (id, others) in self.unlisted_by_volume(&all) {
-                match (is_claimed(&id), others.first()) {
-                    (false, _) => self.locate(id, &others, &all, is_complete),
-                    (true, Some(other)) => self.note(
-                        &Change::Volume(id),
-                        format!("{} has another copy, which is kept", other.node),
-                    ),
-                    (true, None) => {}
-                }
-            }
+            self.locate_unclaimed(claims);
+        }
+        self.adopt_replicas();
+    }
 
-            if !is_complete {
-                self.guard_empty_slots(claims);
-            }
+    /// Decides about the volumes and copies that no adopted task uses.
+    fn locate_unclaimed(&mut self, claims: &Claims<'a>) {
+        let is_complete = self.old.missing_nodes().is_empty();
+        let all = self.candidates();
 
-            self.keep_groups_together();
+        for (id, others) in self.unlisted_by_volume(&all) {
+            if !is_claimed(claims, &id) {
+                self.locate(id, &others, &all, is_complete);
+            } else if let Some(other) = others.first() {
+                let change = format!("{} has another copy, which is kept", other.node);
+                self.note(&Change::Volume(id), change);
+            }
         }
 
-        self.adopt_replicas();
+        if !is_complete {
+            self.guard_empty_slots(claims);
+        }
+        self.keep_groups_together();
     }
 
     fn adopt_volumes_of(&mut self, Claim { node, task }: Claim<'a>) {
@@ -122,22 +115,28 @@ impl<'a> Adoption<'a> {
     /// Returns the directories on the nodes' disks, except replicas, garbage and incomplete
     /// migrations.
     fn candidates(&self) -> BTreeMap<&'a VolumeDir, Candidate<'a>> {
-        let reports = self.old.identity().hold().into_iter().flat_map(|hold| &hold.reports);
-        let records = || self.old.volumes().records().values();
-        let replicas = records().flat_map(Volume::replicas).map(|replica| &replica.dir);
-        let copies: BTreeSet<_> = replicas
-            .chain(records().flat_map(|volume| &volume.bases).map(|base| &base.dir))
-            .collect();
         let mut all = BTreeMap::new();
+        let Some(hold) = self.old.identity().hold() else { return all };
+        let logged = self.old.volumes();
 
-        for (node, report) in reports.filter(|(node, _)| self.new.nodes.contains_key(*node)) {
-            let is_logged = |dir| {
-                copies.contains(dir) || self.old.volumes().discarded_on(node).any(|one| one == dir)
-            };
+        let mut logged_copies = BTreeSet::new();
+        for volume in logged.records().values() {
+            logged_copies.extend(volume.replicas().map(|replica| &replica.dir));
+            logged_copies.extend(volume.bases.iter().map(|base| &base.dir));
+        }
+
+        for (node, report) in &hold.reports {
+            if !self.new.nodes.contains_key(node) {
+                continue;
+            }
+
+            // What the log says about a node that is ahead may be outdated.
+            let trusts_log = !self.ahead_nodes.contains(node);
             for (dir, stored) in &report.volumes {
-                if !is_secondary(&report.assignment, dir)
-                    && (self.ahead_nodes.contains(node) || !is_logged(dir))
-                {
+                let is_ruled_out = trusts_log
+                    && (logged_copies.contains(dir)
+                        || logged.discarded_on(node).any(|one| one == dir));
+                if !is_ruled_out && !is_secondary(&report.assignment, dir) {
                     all.insert(dir, Candidate { node, dir, size_bytes: stored.size_bytes });
                 }
             }
@@ -153,19 +152,20 @@ impl<'a> Adoption<'a> {
     ) -> BTreeMap<VolumeId, Vec<Candidate<'a>>> {
         let records = &self.new.volumes.records;
         let listed: BTreeSet<_> = records.values().map(|one| &one.dir).collect();
+        // An attached volume takes a lineage over from a detached one.
         let (detached, attached): (Vec<_>, Vec<_>) =
             records.values().partition(|one| one.id.is_detached());
         let owners: BTreeMap<_, _> =
             detached.into_iter().chain(attached).map(|one| (one.dir.lineage(), &one.id)).collect();
+
         let mut volumes: BTreeMap<_, Vec<_>> =
             records.keys().map(|id| (id.clone(), Vec::new())).collect();
-
         for candidate in all.values().filter(|one| !listed.contains(one.dir)) {
-            if let Some(id) = owners
-                .get(candidate.dir.lineage())
-                .map(|id| (*id).clone())
-                .or_else(|| candidate.dir.first_id())
-            {
+            let owner = match owners.get(candidate.dir.lineage()) {
+                Some(&id) => Some(id.clone()),
+                None => candidate.dir.first_id(),
+            };
+            if let Some(id) = owner {
                 volumes.entry(id).or_default().push(*candidate);
             }
         }
@@ -183,45 +183,55 @@ impl<'a> Adoption<'a> {
         is_complete: bool,
     ) {
         let known = self.new.volumes.records.get(&id).cloned();
-        let is_there =
-            |one: &Volume| all.contains_key(&one.dir) || !self.reports.contains_key(&one.node);
+        // The copy that the log lists has been reported, or its node hasn't reported.
+        let may_be_there = known.as_ref().is_some_and(|known| {
+            all.contains_key(&known.dir) || !self.reports.contains_key(&known.node)
+        });
 
         // The task of a node that isn't ahead still uses the copy that the log lists.
-        let is_in_use = |one: &Volume| {
-            self.reports.get(&one.node).is_some_and(|report| is_mounted(report, &one.dir))
-        };
+        if let Some(known) = &known
+            && self.new.tasks.contains_key(&id.task)
+            && self.reports.get(&known.node).is_some_and(|report| is_mounted(report, &known.dir))
+        {
+            return;
+        }
+
+        match (known, others) {
+            (None, []) => {}
+            (Some(known), []) => self.check_only_copy(known, may_be_there, is_complete),
+            (_, [only]) if is_complete && !may_be_there => {
+                let volume = Volume { used: true, ..self.moved(&id, *only) };
+                self.put_located(volume, format!("on {}", only.node));
+            }
+            (known, [first, ..]) => {
+                let volume = known.unwrap_or_else(|| self.moved(&id, *first));
+                let change = "its current copy is unknown; attach one of its found volumes";
+                self.put_located(missing(volume), change);
+            }
+        }
+    }
+
+    /// Decides about a volume for which there is no candidate but the copy that the log lists.
+    fn check_only_copy(&mut self, known: Volume, may_be_there: bool, is_complete: bool) {
+        let id = &known.id;
         let has_task_left =
             !id.is_detached() && self.old.task(&id.task).is_some_and(|task| self.has_left(task));
 
-        let (volume, change) = match (known, others) {
-            (Some(known), _) if is_in_use(&known) && self.new.tasks.contains_key(&id.task) => {
-                return;
-            }
+        if !known.used && !may_be_there && self.ahead_nodes.contains(&known.node) {
             // It never had data.
-            (Some(known), [])
-                if !known.used && !is_there(&known) && self.ahead_nodes.contains(&known.node) =>
-            {
-                return drop(self.new.volumes.records.remove(&id));
-            }
-            (Some(known), []) if has_task_left && !is_complete => (
-                missing(known),
-                "its task may have moved to a missing node; attach a found volume, or delete it"
-                    .into(),
-            ),
-            (Some(known), []) if is_there(&known) || !known.used => return,
-            (known, [only]) if is_complete && !known.as_ref().is_some_and(is_there) => {
-                (Volume { used: true, ..self.moved(&id, *only) }, format!("on {}", only.node))
-            }
-            (Some(known), []) => (missing(known), "no longer on any node that has reported".into()),
-            (known, [first, ..]) => {
-                let change = "its current copy is unknown; attach one of its found volumes".into();
-                (missing(known.unwrap_or_else(|| self.moved(&id, *first))), change)
-            }
-            (None, []) => return,
-        };
-        self.note(&Change::Volume(id.clone()), change);
+            self.new.volumes.records.remove(id);
+        } else if has_task_left && !is_complete {
+            let change =
+                "its task may have moved to a missing node; attach a found volume, or delete it";
+            self.put_located(missing(known), change);
+        } else if known.used && !may_be_there {
+            self.put_located(missing(known), "no longer on any node that has reported");
+        }
+    }
 
-        self.new.volumes.records.insert(id, volume);
+    fn put_located(&mut self, volume: Volume, change: impl Into<String>) {
+        self.note(&Change::Volume(volume.id.clone()), change);
+        self.new.volumes.records.insert(volume.id.clone(), volume);
     }
 
     /// The volumes of a task must be on one node.
@@ -246,36 +256,25 @@ impl<'a> Adoption<'a> {
 
     /// A slot without a task and without volumes may have had both on a node that hasn't reported.
     fn guard_empty_slots(&mut self, claims: &Claims<'a>) {
+        let now_ms = self.new.clock_ms;
         let nodes: BTreeMap<_, _> =
             claims.iter().map(|(id, claim)| (&id.workload, claim.node)).collect();
+
         for (name, node) in nodes {
             let Some(workload) = self.new.workloads.get(name).cloned() else { continue };
-            let tasks =
-                workload.slots().into_iter().map(|slot| TaskId { workload: name.clone(), slot });
-            for task in tasks.filter(|task| !claims.contains_key(task)) {
-                let mounts = workload
-                    .spec
-                    .template
-                    .volumes()
-                    .filter(|_| self.new.volumes.of_slot(&task).next().is_none());
 
-                for mount in mounts.collect::<Vec<_>>() {
+            for slot in workload.slots() {
+                let task = TaskId { workload: name.clone(), slot };
+                if claims.contains_key(&task) || self.new.volumes.of_slot(&task).next().is_some() {
+                    continue;
+                }
+
+                for mount in workload.spec.template.volumes() {
                     let id = VolumeId { task: task.clone(), name: mount.name.clone() };
-                    let now_ms = self.new.clock_ms;
-                    let volume = Volume::new(
-                        id.clone(),
-                        node.clone(),
-                        VolumeDir::new(&id, now_ms, Epoch(0)),
-                        mount.size.0,
-                        now_ms,
-                    );
-
-                    self.note(
-                        &Change::Volume(id.clone()),
-                        "may be on a missing node; attach a found volume, or delete it",
-                    );
-
-                    self.new.volumes.records.insert(id, missing(volume));
+                    let dir = VolumeDir::new(&id, now_ms, Epoch(0));
+                    let volume = Volume::new(id, node.clone(), dir, mount.size.0, now_ms);
+                    let change = "may be on a missing node; attach a found volume, or delete it";
+                    self.put_located(missing(volume), change);
                 }
             }
         }
@@ -299,35 +298,41 @@ impl<'a> Adoption<'a> {
     /// still treats it as a replica. Any other copy may have become a primary, and becomes a found
     /// volume.
     fn replica_of(&self, volume: &Volume) -> Option<VolumeReplica> {
-        let action = |node, dir| self.reports.get(node).and_then(|report| report.volumes.get(dir));
-        let (node, dir) = match action(&volume.node, &volume.dir) {
-            Some(VolumeAction::Send { node, replica_dir, .. }) => (node, replica_dir),
-            Some(
-                VolumeAction::Keep { .. }
-                | VolumeAction::Retain
-                | VolumeAction::Base
-                | VolumeAction::Discard,
-            )
-            | None => volume.replica.as_ref().map(|one| (&one.node, &one.dir))?,
+        if volume.id.is_detached() || volume.dir == volume.dir.for_missing() {
+            return None;
+        }
+
+        let sent = self.reported_action(&volume.node, &volume.dir);
+        let (node, dir) = if let Some(VolumeAction::Send { node, replica_dir, .. }) = sent {
+            (node, replica_dir)
+        } else {
+            let logged = volume.replica.as_ref()?;
+            (&logged.node, &logged.dir)
         };
+
         let is_kept = matches!(
-            action(node, dir),
+            self.reported_action(node, dir),
             Some(VolumeAction::Keep { from, .. }) if *from == volume.node
         );
-
-        let is_usable = !volume.id.is_detached()
-            && volume.dir != volume.dir.for_missing()
-            && *node != volume.node;
+        if !is_kept || *node == volume.node || !self.new.nodes.contains_key(node) {
+            return None;
+        }
 
         // One that the log doesn't know counts as empty until its next snapshot. Lost entries may
         // have let a task write.
-        let at_ms = volume
-            .replicas()
-            .find(|known| known.node == *node && known.dir == *dir)
-            .and_then(|known| known.at_ms);
-        let replica = VolumeReplica { node: node.clone(), dir: dir.clone(), at_ms, in_sync: false };
-        (is_kept && is_usable && self.new.nodes.contains_key(node)).then_some(replica)
+        let known = volume.replicas().find(|known| known.node == *node && known.dir == *dir);
+        let at_ms = known.and_then(|known| known.at_ms);
+        Some(VolumeReplica { node: node.clone(), dir: dir.clone(), at_ms, in_sync: false })
     }
+
+    fn reported_action(&self, node: &NodeName, dir: &VolumeDir) -> Option<&'a VolumeAction> {
+        self.reports.get(node).copied()?.volumes.get(dir)
+    }
+}
+
+/// Whether a volume belongs to an adopted task, whose report then says where it is.
+fn is_claimed(claims: &Claims<'_>, id: &VolumeId) -> bool {
+    !id.is_detached() && claims.get(&id.task).is_some_and(|claim| claim.task.template.has_volumes())
 }
 
 /// Whether a node's assignment says that a directory isn't a volume's current copy.

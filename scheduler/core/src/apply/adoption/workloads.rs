@@ -70,7 +70,10 @@ impl<'a> Adoption<'a> {
         let same = known.filter(|old| {
             old.revision == revision && self.old.template(name, revision) == Some(pinned)
         });
-        let template = same.map_or_else(|| unpinned(pinned), |old| old.spec.template.clone());
+        let template = match same {
+            Some(old) => old.spec.template.clone(),
+            None => unpinned(pinned),
+        };
         let now_ms = self.new.clock_ms;
 
         let mut workload = Workload {
@@ -97,7 +100,8 @@ impl<'a> Adoption<'a> {
 
         // A job's next run has reached no node. Going on with the earlier one would repeat its
         // finished tasks.
-        if let Some(run) = workload.runs.get_mut(&revision).filter(|_| revision < settings.revision)
+        if revision < settings.revision
+            && let Some(run) = workload.runs.get_mut(&revision)
         {
             run.ended_ms.get_or_insert(now_ms);
             self.note(
@@ -224,24 +228,24 @@ impl<'a> Adoption<'a> {
             return;
         }
 
-        let placed = |task: &Arc<Task>| task.node.as_ref().map(|_| task.id.workload.clone());
-        let running: BTreeSet<WorkloadName> = self.new.tasks.values().filter_map(placed).collect();
-        let gone: BTreeSet<WorkloadName> =
-            &self.old.tasks().values().filter_map(placed).collect() - &running;
-        let in_use = running
+        let placed_before = placed_workloads(self.old.tasks().values());
+        let placed_now = placed_workloads(self.new.tasks.values());
+        let ports_in_use: BTreeSet<_> = placed_now
             .iter()
             .filter_map(|name| self.new.workloads.get(name))
-            .flat_map(|one| published(one));
-        let ports: BTreeSet<_> = in_use.collect();
+            .flat_map(|workload| published(workload))
+            .collect();
 
-        for mut workload in
-            self.new.workloads.values().map(|one| Workload::clone(one)).collect::<Vec<_>>()
-        {
-            if gone.contains(&workload.name) && !workload.deleting {
-                let change = retire(&mut workload, &ports);
+        for workload in self.new.workloads.clone().values() {
+            let mut workload = Workload::clone(workload);
+            let name = workload.name.clone();
+
+            let is_gone = placed_before.contains(&name) && !placed_now.contains(&name);
+            if is_gone && !workload.deleting {
+                let change = retire(&mut workload, &ports_in_use);
                 workload.etag = self.new.applied.to_string();
                 self.note(
-                    &Change::Workload(workload.name.clone()),
+                    &Change::Workload(name.clone()),
                     format!("no longer on any node: {change}"),
                 );
             }
@@ -253,30 +257,43 @@ impl<'a> Adoption<'a> {
 
             // The name may have been reused since.
             workload.discards_volumes = false;
-            // A later revision would get such a template instead of its own.
-            let tasks = self.new.tasks.range(TaskId::all_of(&workload.name));
-            let used: BTreeSet<u64> = tasks.map(|(_, task)| task.revision).collect();
-            if let Some(templates) = self.new.templates.get_mut(&workload.name) {
-                templates.retain(|revision, _| {
-                    *revision <= workload.revision || used.contains(revision)
-                });
-            }
 
-            self.new.workloads.insert(workload.name.clone(), workload.into());
+            self.drop_later_templates(&workload);
+            self.new.workloads.insert(name, workload.into());
         }
 
-        for (id, claim) in
-            claims.iter().filter(|(_, claim)| claim.task.desired == DesiredState::Run)
-        {
-            let workload = self.new.workloads.get_mut(&id.workload).map(Arc::make_mut);
-            if let Some(daemon) =
-                workload.filter(|workload| workload.spec.kind == WorkloadKind::Daemon)
+        self.adopt_daemon_slots(claims);
+    }
+
+    /// Drops the unused templates beyond a workload's revision. A later revision would otherwise get
+    /// such a template instead of its own.
+    fn drop_later_templates(&mut self, workload: &Workload) {
+        let tasks = self.new.tasks.range(TaskId::all_of(&workload.name));
+        let used: BTreeSet<u64> = tasks.map(|(_, task)| task.revision).collect();
+
+        if let Some(templates) = self.new.templates.get_mut(&workload.name) {
+            templates
+                .retain(|revision, _| *revision <= workload.revision || used.contains(revision));
+        }
+    }
+
+    fn adopt_daemon_slots(&mut self, claims: &Claims<'a>) {
+        for (id, claim) in claims {
+            if claim.task.desired == DesiredState::Run
+                && let Some(workload) = self.new.workloads.get_mut(&id.workload)
+                && workload.spec.kind == WorkloadKind::Daemon
             {
-                daemon.daemon_slots.retain(|_, node| node != claim.node);
-                daemon.daemon_slots.insert(id.slot, claim.node.clone());
+                let slots = &mut Arc::make_mut(workload).daemon_slots;
+                slots.retain(|_, node| node != claim.node);
+                slots.insert(id.slot, claim.node.clone());
             }
         }
     }
+}
+
+/// Returns the workloads that have a task on a node.
+fn placed_workloads<'t>(tasks: impl Iterator<Item = &'t Arc<Task>>) -> BTreeSet<WorkloadName> {
+    tasks.filter(|task| task.node.is_some()).map(|task| task.id.workload.clone()).collect()
 }
 
 /// Checks what the nodes report about a workload, as `apply` would.
