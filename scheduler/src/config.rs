@@ -228,10 +228,7 @@ impl Config {
     }
 
     fn from_file(file: ConfigFile) -> Result<Config, String> {
-        let path = |key, given: Option<PathBuf>, default: &str| {
-            absolute(key, given.unwrap_or(default.into()))
-        };
-        let data_dir = path("data_dir", file.data_dir, installed::SCHEDULER_DATA_DIR)?;
+        let data_dir = path_or("data_dir", file.data_dir, installed::SCHEDULER_DATA_DIR)?;
 
         let config = Config {
             id: file.id,
@@ -242,9 +239,9 @@ impl Config {
             data_dir,
             listen: file.listen,
             advertise: file.advertise.unwrap_or(file.listen),
-            unix_socket: path("unix_socket", file.unix_socket, installed::SCHEDULER_SOCKET)?,
+            unix_socket: path_or("unix_socket", file.unix_socket, installed::SCHEDULER_SOCKET)?,
             cluster_cidr: file.cluster_cidr.parse().map_err(|e| format!("cluster_cidr: {e}"))?,
-            key_file: path("key_file", file.key_file, installed::CLUSTER_KEY)?,
+            key_file: path_or("key_file", file.key_file, installed::CLUSTER_KEY)?,
             certificate_lifetime: file.certificate_lifetime,
             timing: file.timing,
             migrations: file.migrations,
@@ -263,8 +260,8 @@ impl Config {
             return Err("id: must be at least 1".into());
         }
 
-        let lifetimes = [config.timing.heartbeat_ms.saturating_mul(3), CERTIFICATE_LIFETIME_MAX_MS];
-        let [shortest, longest] = lifetimes.map(Duration::from_millis);
+        let shortest = Duration::from_millis(config.timing.heartbeat_ms.saturating_mul(3));
+        let longest = Duration::from_millis(CERTIFICATE_LIFETIME_MAX_MS);
         if !(shortest..=longest).contains(&config.certificate_lifetime) {
             return Err(
                 "certificate_lifetime: must be between three times timing.heartbeat_ms and 30 days"
@@ -313,6 +310,10 @@ fn max_cluster_version(configured: Option<u32>) -> Result<ClusterVersion, String
         Some(version) => Ok(version.min(supported)),
         None => Ok(supported),
     }
+}
+
+fn path_or(key: &str, given: Option<PathBuf>, default: &str) -> Result<PathBuf, String> {
+    absolute(key, given.unwrap_or_else(|| default.into()))
 }
 
 fn absolute(key: &str, path: PathBuf) -> Result<PathBuf, String> {

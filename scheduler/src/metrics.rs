@@ -23,6 +23,8 @@ use crate::config::StateBackup;
 /// Starts the paths of all routes.
 pub const PATH: &str = "/metrics";
 
+const JSON: &str = "application/json";
+
 /// What a scrape reads.
 pub struct Exporter {
     pub cluster: Cluster,
@@ -34,29 +36,21 @@ impl Exporter {
     /// Returns the routes. The caller checks who may use them.
     pub fn router(self) -> Router {
         let exporter = Arc::new(Mutex::new(self));
-        // In a large cluster a response takes a while, so only one thread works on them.
-        let serve =
-            |content_type: &'static str, render: fn(&Exporter, &State) -> String| -> MethodRouter {
-                let exporter = exporter.clone();
-                get(async move || {
-                    let exporter = exporter.lock_owned().await;
-                    let render =
-                        move || render(&exporter, &exporter.cluster.handle().view(State::clone));
-                    let text = tokio::task::spawn_blocking(render).await;
-                    text.map(|text| ([(CONTENT_TYPE, content_type)], text))
-                        .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
-                })
-            };
 
-        let json = "application/json";
         Router::new()
-            .route(PATH, serve(dray_telemetry::CONTENT_TYPE, Exporter::scrape))
+            .route(PATH, serve(&exporter, dray_telemetry::CONTENT_TYPE, Exporter::scrape))
             .route(
                 "/metrics/targets/schedulers",
-                serve(json, |_, state| targets::schedulers(state)),
+                serve(&exporter, JSON, |_, state| targets::schedulers(state)),
             )
-            .route("/metrics/targets/nodes", serve(json, |_, state| targets::nodes(state)))
-            .route("/metrics/targets/workloads", serve(json, |_, state| targets::workloads(state)))
+            .route(
+                "/metrics/targets/nodes",
+                serve(&exporter, JSON, |_, state| targets::nodes(state)),
+            )
+            .route(
+                "/metrics/targets/workloads",
+                serve(&exporter, JSON, |_, state| targets::workloads(state)),
+            )
     }
 
     fn scrape(&self, state: &State) -> String {
@@ -121,4 +115,27 @@ impl Exporter {
             is_enabled.then_some(self.backups.interval.as_secs_f64()),
         );
     }
+}
+
+/// Returns a `GET` handler that responds with what `render` makes of the current state. In a large
+/// cluster a response takes a while, so only one thread works on them.
+fn serve(
+    exporter: &Arc<Mutex<Exporter>>,
+    content_type: &'static str,
+    render: fn(&Exporter, &State) -> String,
+) -> MethodRouter {
+    let exporter = exporter.clone();
+
+    get(async move || {
+        let exporter = exporter.lock_owned().await;
+        let rendering = tokio::task::spawn_blocking(move || {
+            let state = exporter.cluster.handle().view(State::clone);
+            render(&exporter, &state)
+        });
+
+        match rendering.await {
+            Ok(text) => Ok(([(CONTENT_TYPE, content_type)], text)),
+            Err(_) => Err(StatusCode::INTERNAL_SERVER_ERROR),
+        }
+    })
 }

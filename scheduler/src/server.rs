@@ -100,24 +100,9 @@ impl Services {
         builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
 
         let router = self.router(builder);
-        let serve = |mut accepted: mpsc::Receiver<AcceptedConnection>| {
-            let router = router.clone();
-            let mut connections = Connections::new(stop.clone());
-            async move {
-                while let Some(Ok(stream)) =
-                    connections.until_stopped(accepted.recv()).await.flatten()
-                {
-                    // This fails only if the client has already disconnected.
-                    let Ok(address) = stream.peer_addr() else { continue };
-                    let origin = Origin::tls(address, stream.peer().clone());
-                    connections.serve(stream, router.clone(), origin);
-                }
-                connections.close().await;
-            }
-        };
-        let to_schedulers = raft_runtime.spawn(serve(from_schedulers));
-
-        let to_others = serve(from_others);
+        let to_schedulers =
+            raft_runtime.spawn(serve_accepted(from_schedulers, router.clone(), stop.clone()));
+        let to_others = serve_accepted(from_others, router, stop);
         Ok(async move {
             tokio::select! {
                 () = to_others => {}
@@ -173,6 +158,24 @@ impl Services {
         let public = health::router(self.cluster.clone()).merge(dray_rest::console::router());
         public.merge(api.layer(from_fn_with_state(gate, gate::admit)))
     }
+}
+
+/// Serves each accepted connection until `stop` is canceled, and then closes them all.
+async fn serve_accepted(
+    mut accepted: mpsc::Receiver<AcceptedConnection>,
+    router: Router,
+    stop: CancellationToken,
+) {
+    let mut connections = Connections::new(stop);
+
+    while let Some(Ok(stream)) = connections.until_stopped(accepted.recv()).await.flatten() {
+        // This fails only if the client has already disconnected.
+        let Ok(address) = stream.peer_addr() else { continue };
+        let origin = Origin::tls(address, stream.peer().clone());
+        connections.serve(stream, router.clone(), origin);
+    }
+
+    connections.close().await;
 }
 
 /// Binds a TCP listener with a backlog for thousands of nodes connecting at once.

@@ -23,13 +23,11 @@ impl Api {
         &self,
         request: ExportAuditLogRequest,
     ) -> Response<ResponseStream<AuditEntry>> {
-        let source = |id: &u64| Source {
-            id: *id,
-            entries: self.audit_log_of(*id, request.clone()),
-            next: Ok(None),
-        };
-        let mut sources: Vec<_> =
-            self.cluster.peers().members().current().keys().map(source).collect();
+        let mut sources = Vec::new();
+        for &id in self.cluster.peers().members().current().keys() {
+            let entries = self.audit_log_of(id, request.clone());
+            sources.push(Source { id, entries, next: Ok(None) });
+        }
 
         produce(|out| async move {
             for source in &mut sources {
@@ -69,10 +67,12 @@ fn earliest(sources: &mut [Source]) -> Option<&mut Source> {
 }
 
 fn check_complete(sources: &[Source]) -> Result<(), Status> {
-    let failure = |source: &Source| {
-        Some(format!("scheduler {} ({})", source.id, cause(source.next.as_ref().err()?)))
-    };
-    let failed: Vec<_> = sources.iter().filter_map(failure).collect();
+    let mut failed = Vec::new();
+    for source in sources {
+        if let Err(status) = &source.next {
+            failed.push(format!("scheduler {} ({})", source.id, cause(status)));
+        }
+    }
     if failed.is_empty() {
         return Ok(());
     }

@@ -41,12 +41,13 @@ impl BalancerService for Api {
         request: Request<wire::ConfigureBalancerRequest>,
     ) -> RpcResult<wire::BalancerSettings> {
         let request = request.into_inner();
-        let hours = |text: &String| parse_optional(text, "quiet_hours").map(Vec::from_iter);
-        let op = Op::ConfigureBalancer {
-            mode: (request.mode != 0).then(|| request.mode().try_into()).transpose()?,
-            eagerness: request.eagerness,
-            quiet_hours: request.quiet_hours.as_ref().map(hours).transpose()?,
+        let mode = if request.mode == 0 { None } else { Some(request.mode().try_into()?) };
+        let quiet_hours = match &request.quiet_hours {
+            // An empty text clears the quiet hours.
+            Some(text) => Some(Vec::from_iter(parse_optional(text, "quiet_hours")?)),
+            None => None,
         };
+        let op = Op::ConfigureBalancer { mode, eagerness: request.eagerness, quiet_hours };
 
         let options =
             WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
@@ -97,27 +98,30 @@ impl BalancerService for Api {
         let workload: Option<WorkloadName> = parse_optional(&workload, "workload")?;
         let named: BTreeSet<NodeName> =
             nodes.iter().map(|node| parse_field(node, "nodes")).collect::<Result<_, _>>()?;
-        for name in workload.iter() {
+        if let Some(name) = &workload {
             self.check_object(&format!("workload/{name}"))?;
         }
 
         let visible = self.namespaces();
         self.read_barrier().await?;
-        let list = |state: &State, metrics: &Metrics, now_ms| {
-            let nodes =
-                state.nodes().keys().filter(|name| named.is_empty() || named.contains(*name));
-            let all = nodes.flat_map(|node| {
-                metrics.tasks_on(state, node, now_ms).map(move |task| (node, task))
-            });
-
-            all.filter(|(_, (task, _))| workload.as_ref().is_none_or(|name| task.workload == *name))
-                .filter(|(_, (task, _))| {
-                    visible.as_ref().is_none_or(|own| own.contains(task.namespace()))
-                })
-                .map(|(node, (task, history))| render_task(state, node, task, history))
-                .collect()
-        };
-        let items = with_metrics(&self.cluster, UsageDetail::HistoriesOf(&named), list).await;
+        let detail = UsageDetail::HistoriesOf(&named);
+        let items = with_metrics(&self.cluster, detail, |state, metrics, now_ms| {
+            let mut items = Vec::new();
+            for node in
+                state.nodes().keys().filter(|node| named.is_empty() || named.contains(*node))
+            {
+                for (task, history) in metrics.tasks_on(state, node, now_ms) {
+                    let is_selected = workload.as_ref().is_none_or(|name| task.workload == *name);
+                    let is_visible =
+                        visible.as_ref().is_none_or(|own| own.contains(task.namespace()));
+                    if is_selected && is_visible {
+                        items.push(render_task(state, node, task, history));
+                    }
+                }
+            }
+            items
+        })
+        .await;
         Ok(Response::new(wire::ListTaskUsageResponse { items }))
     }
 
@@ -126,14 +130,7 @@ impl BalancerService for Api {
         _: Request<wire::ListNodeUsageRequest>,
     ) -> RpcResult<wire::ListNodeUsageResponse> {
         self.read_barrier().await?;
-        let list = |state: &State, metrics: &Metrics, now_ms| {
-            state
-                .nodes()
-                .keys()
-                .filter_map(|node| Some(usage_sample(0, node, metrics.total(node, now_ms)?)))
-                .collect()
-        };
-        let items = with_metrics(&self.cluster, UsageDetail::Totals, list).await;
+        let items = with_metrics(&self.cluster, UsageDetail::Totals, node_totals).await;
         Ok(Response::new(wire::ListNodeUsageResponse { items }))
     }
 
@@ -158,22 +155,40 @@ impl BalancerService for Api {
         })?;
 
         let loads = usage::loads(&self.cluster).await;
-        let explain = |state: &State| {
-            let now_ms = self.cluster.handle().now_ms(state);
-            Ok::<_, Status>(match subject {
-                Subject::Task(name) => {
-                    let task =
-                        state.require_task(&parse_field(&name, "task")?).map_err(refusal_status)?;
-                    balance::explain_task(state, &loads, task, now_ms)
-                }
-                Subject::Node(name) => {
-                    let node =
-                        state.require_node(&parse_field(&name, "node")?).map_err(refusal_status)?;
-                    balance::explain_node(state, &loads, node, now_ms)
-                }
+        let explanation = self
+            .read(|state| {
+                explain_subject(state, &loads, &subject, self.cluster.handle().now_ms(state))
             })
-        };
-        Ok(Response::new(render_explanation(self.read(explain).await??)))
+            .await??;
+        Ok(Response::new(render_explanation(explanation)))
+    }
+}
+
+fn node_totals(state: &State, metrics: &Metrics, now_ms: u64) -> Vec<wire::UsageSample> {
+    let mut samples = Vec::new();
+    for node in state.nodes().keys() {
+        if let Some(total) = metrics.total(node, now_ms) {
+            samples.push(usage_sample(0, node, total));
+        }
+    }
+    samples
+}
+
+fn explain_subject(
+    state: &State,
+    loads: &ClusterLoad,
+    subject: &Subject,
+    now_ms: u64,
+) -> Result<Explanation, Status> {
+    match subject {
+        Subject::Task(name) => {
+            let task = state.require_task(&parse_field(name, "task")?).map_err(refusal_status)?;
+            Ok(balance::explain_task(state, loads, task, now_ms))
+        }
+        Subject::Node(name) => {
+            let node = state.require_node(&parse_field(name, "node")?).map_err(refusal_status)?;
+            Ok(balance::explain_node(state, loads, node, now_ms))
+        }
     }
 }
 
@@ -228,18 +243,19 @@ fn render_shares(load: &NodeLoad) -> wire::LoadShares {
 /// Converts the load balancer's plan to an API response. Leaves the response's `migrations` empty,
 /// because migrations get their names only when they are created.
 fn render_plan(state: &State, loads: &ClusterLoad, plan: &BalancePlan) -> wire::RebalanceResponse {
-    let load = |name: &NodeName| {
+    let mut nodes = Vec::new();
+    for name in state.nodes().keys() {
         let before = loads.nodes.get(name);
-        wire::NodeLoad {
+        nodes.push(wire::NodeLoad {
             name: name.to_string(),
             before: before.map(render_shares),
             after: plan.loads.get(name).or(before).map(render_shares),
-        }
-    };
+        });
+    }
 
     wire::RebalanceResponse {
         migrations: Vec::new(),
-        nodes: state.nodes().keys().map(load).collect(),
+        nodes,
         blocked: plan.blocked.iter().cloned().map(render_blocked).collect(),
     }
 }

@@ -229,16 +229,20 @@ fn export_source(
     name: &CheckpointName,
 ) -> Result<(NodeName, SocketAddr, String), Refusal> {
     let checkpoint = restorable(state, name)?;
-    let ready = checkpoint.holders.iter().filter_map(|name| state.node(name));
-    let ready = ready.filter(|node| node.is_ready());
-    let lacks = |node: &NodeName| {
-        chain(state, checkpoint).filter(|one| !one.holders.contains(node)).count()
+    let best = checkpoint
+        .holders
+        .iter()
+        .filter_map(|name| state.node(name))
+        .filter(|node| node.is_ready())
+        .min_by_key(|node| {
+            chain(state, checkpoint).filter(|one| !one.holders.contains(&node.name)).count()
+        });
+    let Some(node) = best else {
+        return Err(Refusal::CheckpointUnavailable {
+            name: name.clone(),
+            nodes: "the last node with the file just became unavailable".into(),
+        });
     };
-    let nobody = || Refusal::CheckpointUnavailable {
-        name: name.clone(),
-        nodes: "the last node with the file just became unavailable".into(),
-    };
-    let node = ready.min_by_key(|node| lacks(&node.name)).ok_or_else(nobody)?;
     let digest = checkpoint.file.as_ref().map(|file| file.digest.clone()).unwrap_or_default();
     Ok((node.name.clone(), node.info.peer_address, digest))
 }

@@ -256,18 +256,10 @@ fn describe_signal(number: i32, container: &str) -> String {
 /// ready tasks.
 fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
     let ip = to.parse::<Ipv4Addr>().ok();
-    let is_meant = |workload: &&Workload| {
-        workload.name.as_str() == to || ip.is_some() && workload.service_ip == ip
-    };
-    if let Some(workload) = state.workloads().values().map(AsRef::as_ref).find(is_meant) {
-        let ready: Vec<&Task> =
-            state.tasks_of(&workload.name).filter(|task| task.observed.is_ready()).collect();
-        // Approximate round robin.
-        let turn = usize::try_from(unix_ms()).unwrap_or_default().checked_rem(ready.len());
-        let none = || {
-            Reason::TaskNotRunning.status(format!("workload {} has no ready tasks", workload.name))
-        };
-        return turn.map(|turn| ready[turn].id.clone()).ok_or_else(none);
+    for workload in state.workloads().values() {
+        if workload.name.as_str() == to || (ip.is_some() && workload.service_ip == ip) {
+            return pick_ready_task(state, workload);
+        }
     }
 
     let Some(ip) = ip else {
@@ -279,6 +271,19 @@ fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
     task.ok_or_else(|| Reason::NotFound.status(format!("no task has the IP address {ip}")))
 }
 
+fn pick_ready_task(state: &State, workload: &Workload) -> Result<TaskId, Status> {
+    let ready: Vec<&Task> =
+        state.tasks_of(&workload.name).filter(|task| task.observed.is_ready()).collect();
+    if ready.is_empty() {
+        let message = format!("workload {} has no ready tasks", workload.name);
+        return Err(Reason::TaskNotRunning.status(message));
+    }
+
+    // Approximate round robin.
+    let turn = usize::try_from(unix_ms()).unwrap_or_default() % ready.len();
+    Ok(ready[turn].id.clone())
+}
+
 /// Resolves task and workload names to running tasks, grouped by node. No names means all in the
 /// `visible` namespaces.
 fn running_by_node(
@@ -286,23 +291,25 @@ fn running_by_node(
     names: &[String],
     visible: Option<&BTreeSet<String>>,
 ) -> Result<Vec<Vec<String>>, Status> {
-    let named: BTreeSet<&str> = names.iter().map(String::as_str).collect();
-    let is_named = |task: &Task| {
-        named.contains(task.id.workload.as_str()) || named.contains(&*task.id.to_string())
-    };
-    let exists = |name: &String| {
-        name.parse().is_ok_and(|name| state.workload(&name).is_some())
-            || name.parse().is_ok_and(|id| state.task(&id).is_some())
-    };
-    if let Some(unknown) = names.iter().find(|name| !exists(name)) {
-        return Err(Reason::NotFound.status(format!("workload or task {unknown} not found")));
+    for name in names {
+        let is_workload = name.parse().is_ok_and(|name| state.workload(&name).is_some());
+        let is_task = name.parse().is_ok_and(|id| state.task(&id).is_some());
+        if !is_workload && !is_task {
+            return Err(Reason::NotFound.status(format!("workload or task {name} not found")));
+        }
     }
 
+    let named: BTreeSet<&str> = names.iter().map(String::as_str).collect();
     let mut by_node = BTreeMap::<_, Vec<String>>::new();
     for task in state.tasks().values().filter(|task| task.observed.phase == TaskPhase::Running) {
-        let is_visible = visible.is_none_or(|own| own.contains(task.id.namespace()));
-        if (names.is_empty() && is_visible) || is_named(task) {
-            by_node.entry(&task.node).or_default().push(task.id.to_string());
+        let id = task.id.to_string();
+        let is_selected = if named.is_empty() {
+            visible.is_none_or(|own| own.contains(task.id.namespace()))
+        } else {
+            named.contains(task.id.workload.as_str()) || named.contains(id.as_str())
+        };
+        if is_selected {
+            by_node.entry(&task.node).or_default().push(id);
         }
     }
 

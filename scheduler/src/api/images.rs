@@ -187,20 +187,26 @@ impl Api {
         reference: &str,
     ) -> Result<(StoredImage, Vec<ImageAgent>), Status> {
         let reference = normalized(reference);
-        let find = |state: &State| {
-            let unknown = || refusal_status(Refusal::UnknownImage { reference: reference.clone() });
-            let image = state.image(&reference).ok_or_else(unknown)?;
-            let holders = image.holders.iter().filter_map(|name| state.node(name));
-            let agents = self.image_agents(holders.filter(|node| node.is_ready()))?;
-            if agents.is_empty() {
-                return Err(no_node(format!("no ready node has image {reference}")));
-            }
+        self.read(|state| self.holders_in(state, &reference)).await?
+    }
 
-            let Image { reference, digest, size_bytes, .. } = image.clone();
-            Ok((StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 }, agents))
+    fn holders_in(
+        &self,
+        state: &State,
+        reference: &str,
+    ) -> Result<(StoredImage, Vec<ImageAgent>), Status> {
+        let Some(image) = state.image(reference) else {
+            return Err(refusal_status(Refusal::UnknownImage { reference: reference.into() }));
         };
 
-        self.read(find).await?
+        let holders = image.holders.iter().filter_map(|name| state.node(name));
+        let agents = self.image_agents(holders.filter(|node| node.is_ready()))?;
+        if agents.is_empty() {
+            return Err(no_node(format!("no ready node has image {reference}")));
+        }
+
+        let Image { reference, digest, size_bytes, .. } = image.clone();
+        Ok((StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 }, agents))
     }
 
     /// Returns gRPC clients for the container image service of the first `NODES_TRIED_MAX` of
@@ -209,10 +215,12 @@ impl Api {
         &self,
         nodes: impl IntoIterator<Item = &'a Node>,
     ) -> Result<Vec<ImageAgent>, Status> {
-        let agent = |node: &Node| {
-            Ok((node.name.clone(), self.agents.images_client(&node.name, node.info.peer_address)?))
-        };
-        nodes.into_iter().take(NODES_TRIED_MAX).map(agent).collect()
+        let mut agents = Vec::new();
+        for node in nodes.into_iter().take(NODES_TRIED_MAX) {
+            let client = self.agents.images_client(&node.name, node.info.peer_address)?;
+            agents.push((node.name.clone(), client));
+        }
+        Ok(agents)
     }
 
     /// Records in the Raft log a container image that `node` created, under the name the user
@@ -318,18 +326,21 @@ fn check_names(
 
     let names =
         if start.name.is_empty() { &start.names[..] } else { std::slice::from_ref(&start.name) };
-    let is_allowed = |image: &&StoredImage| match names {
-        [] => state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest),
-        names => names.iter().any(|name| normalized(name) == image.reference),
-    };
-
-    match images.iter().find(|image| !is_allowed(image)) {
-        Some(other) => Err(format!(
-            "the unexpected image name {:?}; specify the name with --name",
-            other.reference
-        )),
-        None => Ok(()),
+    for image in images {
+        let is_allowed = if names.is_empty() {
+            state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest)
+        } else {
+            names.iter().any(|name| normalized(name) == image.reference)
+        };
+        if !is_allowed {
+            return Err(format!(
+                "the unexpected image name {:?}; specify the name with --name",
+                image.reference
+            ));
+        }
     }
+
+    Ok(())
 }
 
 /// Converts a node agent's gRPC error for the API client, turning `Unimplemented` into advice to

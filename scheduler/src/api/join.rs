@@ -9,7 +9,7 @@ use dray_proto::internal::join_service_server::{JoinService, JoinServiceServer};
 use dray_proto::internal::{JoinRequest, JoinResponse, SchedulerSetup};
 use dray_proto::status::Reason;
 use dray_proto::v1::AddSchedulerRequest;
-use dray_scheduler_core::trust::{TrustChange, TrustError};
+use dray_scheduler_core::trust::{JoinToken, TrustChange, TrustError};
 use dray_scheduler_core::{Op, State};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
@@ -39,16 +39,14 @@ impl JoinService for Joins {
         let cluster = &self.api.cluster;
         let JoinRequest { secret, name, request, scheduler_address } = request.into_inner();
         let (id, hash) = identify(&secret);
-        let find = |state: &State| {
-            let token = state.trust().tokens.get(&id).filter(|token| token.hash == hash);
-            token.cloned().ok_or_else(|| refusal_status(TrustError::UnknownToken.into()))
-        };
-
-        if cluster.handle().view(find).is_err() {
-            let busy =
-                |_| Reason::Overloaded.status("too many joins with unknown tokens; try again");
-            let _permit = self.catch_ups.try_acquire().map_err(busy)?;
-            find(&self.api.snapshot().await?)?;
+        // This scheduler may not have applied the token's creation yet.
+        if cluster.handle().view(|state| find_token(state, &id, &hash)).is_err() {
+            let Ok(_permit) = self.catch_ups.try_acquire() else {
+                return Err(
+                    Reason::Overloaded.status("too many joins with unknown tokens; try again")
+                );
+            };
+            find_token(&self.api.snapshot().await?, &id, &hash)?;
         }
 
         let node: NodeName = parse_field(&name, "name")?;
@@ -59,7 +57,7 @@ impl JoinService for Joins {
         let labels =
             state.trust().nodes.get(&node).map(|own| own.labels.clone()).unwrap_or_default();
 
-        let scheduler = find(&state)?.used_by.and_then(|used| used.scheduler_id);
+        let scheduler = find_token(&state, &id, &hash)?.used_by.and_then(|used| used.scheduler_id);
         let scheduler = scheduler.map(|id| self.setup(&state, id)).transpose()?;
         if scheduler.is_some() && !scheduler_address.is_empty() {
             // The connection is anonymous, so it may be closed before a large state is sent.
@@ -94,5 +92,12 @@ impl Joins {
             "cluster_cidr = \"{cidr}\"\ncertificate_lifetime = \"{lifetime}\"\n[timing]\n{timing}"
         );
         Ok(SchedulerSetup { id, cluster_key: cluster.vault().key().text(), settings })
+    }
+}
+
+fn find_token(state: &State, id: &str, hash: &str) -> Result<JoinToken, Status> {
+    match state.trust().tokens.get(id) {
+        Some(token) if token.hash == hash => Ok(token.clone()),
+        _ => Err(refusal_status(TrustError::UnknownToken.into())),
     }
 }

@@ -208,16 +208,10 @@ impl<K: Kind> Selection<K> {
     }
 
     pub(super) fn selects(&self, state: &State, id: &K::Id, record: &K::Record) -> bool {
-        let field = |key: &str| {
-            let read = K::FIELDS.iter().find(|(name, _)| *name == key);
-            Some(read.map_or_else(|| K::name_of(id), |(_, read)| read(record)))
-                .filter(|value| !value.is_empty())
-        };
-
         K::is_shown(record)
             && (self.visible.is_none() || K::namespace(state, id).is_some())
             && self.admits_namespace(state, id)
-            && self.filter.selects_by(field)
+            && self.filter.selects_by(|key| field_value::<K>(id, record, key))
             && self.labels.selects(K::labels(state, record))
     }
 
@@ -227,12 +221,14 @@ impl<K: Kind> Selection<K> {
     }
 
     fn admits_namespace(&self, state: &State, id: &K::Id) -> bool {
-        let admits = |name: String| {
-            self.namespaces.admits(NAMESPACE, &name)
-                && self.visible.as_ref().is_none_or(|own| own.contains(&name))
-        };
-        (self.namespaces.keys().next().is_none() && self.visible.is_none())
-            || K::namespace(state, id).is_none_or(admits)
+        let is_unrestricted = self.namespaces.keys().next().is_none() && self.visible.is_none();
+        if is_unrestricted {
+            return true;
+        }
+
+        let Some(name) = K::namespace(state, id) else { return true };
+        self.namespaces.admits(NAMESPACE, &name)
+            && self.visible.as_ref().is_none_or(|own| own.contains(&name))
     }
 
     /// Iterates over the selected records, starting after the given one.
@@ -267,6 +263,16 @@ impl<K: Kind> Selection<K> {
             invalid("page_token", "is not a token of this list with these selectors")
         })
     }
+}
+
+/// Reads a field that a filter selects by. The only one that isn't in [`Kind::FIELDS`] is the name.
+/// An empty field counts as absent.
+fn field_value<K: Kind>(id: &K::Id, record: &K::Record, key: &str) -> Option<String> {
+    let value = match K::FIELDS.iter().find(|(name, _)| *name == key) {
+        Some((_, read)) => read(record),
+        None => K::name_of(id),
+    };
+    if value.is_empty() { None } else { Some(value) }
 }
 
 /// Parses a selector that is small enough to be matched against every object.
@@ -486,14 +492,17 @@ pub(super) fn created(at_ms: u64) -> Option<wire::Metadata> {
 }
 
 pub(super) fn render_conditions(conditions: Vec<Condition>) -> Vec<wire::Condition> {
-    let render = |Condition { kind, status, failed, reason, message }| wire::Condition {
-        r#type: kind.into(),
-        status,
-        failed,
-        reason: reason.into(),
-        message,
-    };
-    conditions.into_iter().map(render).collect()
+    let mut rendered = Vec::with_capacity(conditions.len());
+    for Condition { kind, status, failed, reason, message } in conditions {
+        rendered.push(wire::Condition {
+            r#type: kind.into(),
+            status,
+            failed,
+            reason: reason.into(),
+            message,
+        });
+    }
+    rendered
 }
 
 /// Returns an optional name, or the empty string.

@@ -33,17 +33,11 @@ pub async fn check_request(request: Request) -> Result<Request, Response> {
     };
 
     let (head, body) = request.into_parts();
-    let too_large = |_| {
-        Status::out_of_range(format!(
-            "the request is incomplete or exceeds {} MiB",
-            REQUEST_BYTES_MAX >> 20
-        ))
+    let Ok(bytes) = to_bytes(body, HEADER_BYTES + REQUEST_BYTES_MAX).await else {
+        let message =
+            format!("the request is incomplete or exceeds {} MiB", REQUEST_BYTES_MAX >> 20);
+        return Err(Status::out_of_range(message).into_http());
     };
-
-    let bytes = to_bytes(body, HEADER_BYTES + REQUEST_BYTES_MAX)
-        .await
-        .map_err(too_large)
-        .map_err(Status::into_http)?;
 
     let problem = match only_message(&bytes).and_then(count) {
         Some(..=MESSAGES_MAX) => return Ok(Request::from_parts(head, bytes.into())),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
 use dray_model::selector::Selector;
+use dray_model::{NodeName, TaskId};
 use dray_proto::internal::shutdown_service_server::ShutdownService;
 use dray_proto::internal::{DrainSelfRequest, DrainSelfResponse};
 use dray_proto::time::{WireTime, from_ms};
@@ -41,57 +42,37 @@ impl MaintenanceService for Api {
         request: Request<wire::StartMaintenanceRequest>,
     ) -> RpcResult<wire::Maintenance> {
         let request = request.into_inner();
+        let validate_only = request.validate_only;
         let spec = read_spec(&request)?;
         let state = self.snapshot().await?;
-        let selector: Selector = parse_field(&request.label_selector, "label_selector")?;
-        for name in &request.nodes {
-            state.require_node(&parse_field(name, "nodes")?).map_err(refusal_status)?;
-        }
-
-        let is_named = |name: &str| {
-            request.nodes.is_empty() || request.nodes.iter().any(|named| named == name)
-        };
-        let selected = state
-            .nodes()
-            .values()
-            .filter(|node| is_named(node.name.as_str()) && selector.selects(&node.info.labels));
-        let nodes = order(&state, selected.filter(|node| !node.deleting));
+        let nodes = select_nodes(&state, &request)?;
         let start =
             Op::Maintain(MaintenanceChange::Start { spec: spec.clone(), nodes: nodes.clone() });
 
         let seen = self.observe_for_maintenance(true).await;
-        let check = move || {
-            let blockers: Vec<_> =
-                nodes.iter().map(|name| blocker(&state, &spec, state.node(name)?, &seen)).collect();
-            let mut stopped = Vec::new();
-            if request.validate_only {
-                stopped.extend(nodes.iter().map(|name| stopped_tasks(&state, &spec, name, &seen)));
-            }
-            (blockers, stopped)
-        };
-        let (blockers, stopped) = tokio::task::spawn_blocking(check)
-            .await
-            .map_err(|error| Status::internal(error.to_string()))?;
+        let forecasts = tokio::task::spawn_blocking(move || {
+            forecast(&state, &spec, &nodes, &seen, validate_only)
+        })
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?;
 
-        let wire::StartMaintenanceRequest { request_id, validate_only, .. } = request;
         // A retry of the request that has started the maintenance finds its first node draining, or
         // down.
         let is_open = self.stale_snapshot().open_maintenance().is_some();
         if !validate_only
             && !is_open
-            && let Some(problem) = blockers.iter().flatten().next()
+            && let Some(problem) = forecasts.iter().find_map(|one| one.blocker.clone())
         {
-            return Err(refusal_status(Refusal::Maintenance { problem: problem.clone() }));
+            return Err(refusal_status(Refusal::Maintenance { problem }));
         }
 
-        let mut started =
-            render(&self.write(start, WriteOptions { request_id, validate_only }).await?.0)?;
+        let options = WriteOptions { request_id: request.request_id, validate_only };
+        let (state, _) = self.write(start, options).await?;
+        let mut started = render(&state)?;
         if validate_only {
-            for ((machine, blocker), stopped) in
-                started.machines.iter_mut().zip(blockers).zip(stopped)
-            {
-                machine.blocker = blocker.unwrap_or_default();
-                machine.stopped_tasks = stopped.iter().map(ToString::to_string).collect();
+            for (machine, forecast) in started.machines.iter_mut().zip(forecasts) {
+                machine.blocker = forecast.blocker.unwrap_or_default();
+                machine.stopped_tasks = forecast.stopped.iter().map(ToString::to_string).collect();
             }
         }
 
@@ -171,6 +152,48 @@ impl Api {
     }
 }
 
+/// Returns the nodes that a request selects, in the order of their turns.
+fn select_nodes(
+    state: &State,
+    request: &wire::StartMaintenanceRequest,
+) -> Result<Vec<NodeName>, Status> {
+    let selector: Selector = parse_field(&request.label_selector, "label_selector")?;
+    let named = &request.nodes;
+    for name in named {
+        state.require_node(&parse_field(name, "nodes")?).map_err(refusal_status)?;
+    }
+
+    let selected = state
+        .nodes()
+        .values()
+        .filter(|node| named.is_empty() || named.iter().any(|name| name == node.name.as_str()))
+        .filter(|node| selector.selects(&node.info.labels) && !node.deleting);
+    Ok(order(state, selected))
+}
+
+/// What would happen if it were a node's turn now.
+struct Forecast {
+    blocker: Option<String>,
+    /// The tasks that would be stopped. Only a dry run computes them.
+    stopped: Vec<TaskId>,
+}
+
+fn forecast(
+    state: &State,
+    spec: &MaintenanceSpec,
+    nodes: &[NodeName],
+    seen: &Observation,
+    is_dry_run: bool,
+) -> Vec<Forecast> {
+    let mut forecasts = Vec::new();
+    for name in nodes {
+        let blocker = state.node(name).and_then(|node| blocker(state, spec, node, seen));
+        let stopped = if is_dry_run { stopped_tasks(state, spec, name, seen) } else { Vec::new() };
+        forecasts.push(Forecast { blocker, stopped });
+    }
+    forecasts
+}
+
 fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec, Status> {
     let command = match (request.upgrade, request.command.as_str()) {
         (false, "") if !request.reboot => {
@@ -190,10 +213,7 @@ fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec,
         (true, _) => return Err(invalid("command", "can't be combined with `upgrade`")),
     };
 
-    let or = |given: Option<prost_types::Duration>, default| {
-        given.map_or(default, |_| Duration::from_millis(given.ms()))
-    };
-    let step_timeout = or(request.step_timeout, DEFAULT_STEP_TIMEOUT);
+    let step_timeout = duration_or(request.step_timeout, DEFAULT_STEP_TIMEOUT);
     if step_timeout < Duration::from_secs(1) {
         return Err(invalid("step_timeout", "must be at least 1s"));
     }
@@ -202,11 +222,15 @@ fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec,
         command,
         reboot: request.reboot,
         step_timeout,
-        connections_timeout: or(request.connections_timeout, DEFAULT_CONNECTIONS_TIMEOUT),
+        connections_timeout: duration_or(request.connections_timeout, DEFAULT_CONNECTIONS_TIMEOUT),
         cut_connections: request.cut_connections,
         allow_outage: request.allow_outage,
         allow_stop: request.allow_stop,
     })
+}
+
+fn duration_or(given: Option<prost_types::Duration>, default: Duration) -> Duration {
+    if given.is_some() { Duration::from_millis(given.ms()) } else { default }
 }
 
 /// Omits the command, which may have a password.
@@ -214,35 +238,17 @@ fn render(state: &State) -> Result<wire::Maintenance, Status> {
     let maintenance: &Maintenance = state.maintenance().ok_or_else(|| {
         refusal_status(Refusal::UnknownObject { key: "maintenance/latest".into() })
     })?;
-    let current = maintenance.current();
-
-    let machine = |name| {
-        let step = match maintenance.pending.contains(name) {
-            false => wire::MaintenanceStep::Done,
-            true if current == Some(name) => render_step(maintenance.step),
-            true => wire::MaintenanceStep::Waiting,
-        };
-
-        wire::MaintenanceMachine {
-            node: name.to_string(),
-            step: step.into(),
-            tasks: u32::try_from(state.tasks_on(name).count()).unwrap_or(u32::MAX),
-            scheduler: state
-                .node(name)
-                .and_then(|node| scheduler_on(state, node))
-                .unwrap_or_default(),
-            blocker: String::new(),
-            stopped_tasks: Vec::new(),
-        }
-    };
-
     let with_agent: Vec<u64> =
         state.nodes().values().filter_map(|node| scheduler_on(state, node)).collect();
     Ok(wire::Maintenance {
         phase: wire::MaintenancePhase::from(maintenance.phase).into(),
         started_at: from_ms(maintenance.started_ms),
         message: maintenance.message.clone(),
-        machines: maintenance.nodes.iter().map(machine).collect(),
+        machines: maintenance
+            .nodes
+            .iter()
+            .map(|name| render_machine(state, maintenance, name))
+            .collect(),
         skipped_schedulers: state
             .members()
             .current()
@@ -251,6 +257,30 @@ fn render(state: &State) -> Result<wire::Maintenance, Status> {
             .filter(|id| !with_agent.contains(id))
             .collect(),
     })
+}
+
+fn render_machine(
+    state: &State,
+    maintenance: &Maintenance,
+    name: &NodeName,
+) -> wire::MaintenanceMachine {
+    let step = if !maintenance.pending.contains(name) {
+        wire::MaintenanceStep::Done
+    } else if maintenance.current() == Some(name) {
+        render_step(maintenance.step)
+    } else {
+        wire::MaintenanceStep::Waiting
+    };
+    let scheduler = state.node(name).and_then(|node| scheduler_on(state, node));
+
+    wire::MaintenanceMachine {
+        node: name.to_string(),
+        step: step.into(),
+        tasks: u32::try_from(state.tasks_on(name).count()).unwrap_or(u32::MAX),
+        scheduler: scheduler.unwrap_or_default(),
+        blocker: String::new(),
+        stopped_tasks: Vec::new(),
+    }
 }
 
 fn render_step(step: MaintenanceStep) -> wire::MaintenanceStep {

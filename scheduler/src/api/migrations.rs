@@ -148,10 +148,12 @@ impl Api {
         };
 
         let loads = usage::loads(&self.cluster).await;
-        let choose = |state: &State| {
-            choose_targets(ClusterSnapshot::with_loads(state, &loads), tasks, overrides)
-        };
-        self.read(choose).await.map(Some)
+        let targets = self
+            .read(|state| {
+                choose_targets(ClusterSnapshot::with_loads(state, &loads), tasks, overrides)
+            })
+            .await?;
+        Ok(Some(targets))
     }
 
     /// Writes an operation that creates migrations, and returns them.
@@ -212,10 +214,7 @@ impl Kind for wire::Migration {
 
     fn render(view: &mut View<'_>, migration: &Migration) -> wire::Migration {
         let m = migration.clone();
-        let entered = |PhaseTime { phase, at_ms }| wire::PhaseTime {
-            phase: wire::MigrationPhase::from(phase).into(),
-            at: from_ms(at_ms),
-        };
+        let progress = if migration.has_progress() { view.api.transfers.of(m.id) } else { None };
 
         wire::Migration {
             metadata: created(m.history.first().map_or(0, |first| first.at_ms)),
@@ -231,13 +230,8 @@ impl Kind for wire::Migration {
             failure: m.failure.unwrap_or_default(),
             params: Some(m.params.into()),
             forced: m.forced,
-            progress: view
-                .api
-                .transfers
-                .of(m.id)
-                .filter(|_| migration.has_progress())
-                .map(Into::into),
-            history: m.history.into_iter().map(entered).collect(),
+            progress: progress.map(Into::into),
+            history: m.history.into_iter().map(render_phase_time).collect(),
             rounds: m.stats.rounds.into_iter().map(Into::into).collect(),
             steps: m.stats.steps.into_iter().map(Into::into).collect(),
             sent_bytes: m.stats.bytes.total(),
@@ -269,6 +263,10 @@ impl Kind for wire::Migration {
     fn is_volatile(_: &State, migration: &Migration, _: u64) -> bool {
         migration.has_progress()
     }
+}
+
+fn render_phase_time(PhaseTime { phase, at_ms }: PhaseTime) -> wire::PhaseTime {
+    wire::PhaseTime { phase: wire::MigrationPhase::from(phase).into(), at: from_ms(at_ms) }
 }
 
 fn render_trigger(migration: &Migration) -> wire::MigrationTrigger {

@@ -118,7 +118,8 @@ fn prepare_preflight(
 ) -> Result<SourcePreflight, Refusal> {
     let state = snapshot.state();
     let migration = check_migration(snapshot, migration_request)?;
-    let address = |name| state.require_node(name).map(|node| node.info.peer_address);
+    let target = &state.require_node(&migration.target)?.info;
+    let source = &state.require_node(&migration.source)?.info;
     let epoch = state.task(migration_request.task).map(|task| task.epoch.0).unwrap_or_default();
 
     let request = PreflightRequest {
@@ -126,16 +127,13 @@ fn prepare_preflight(
         epoch,
         params: Some(migration.params.into()),
         target: migration.target.to_string(),
-        target_address: address(&migration.target)?.to_string(),
+        target_address: target.peer_address.to_string(),
     };
-
-    let kernel = |name| state.node(name).map(|node| node.info.capabilities.kernel.as_str());
-    let scheduler_finding = kernel(&migration.target)
-        .zip(kernel(&migration.source))
-        .and_then(|(target, source)| older_kernel_warning(target, source));
+    let scheduler_finding =
+        older_kernel_warning(&target.capabilities.kernel, &source.capabilities.kernel);
 
     Ok(SourcePreflight {
-        source_address: address(&migration.source)?,
+        source_address: source.peer_address,
         migration,
         request,
         scheduler_finding,

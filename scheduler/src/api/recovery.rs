@@ -111,36 +111,40 @@ impl Api {
 
     /// Refuses a cluster key that the nodes have replaced since the backup.
     async fn check_key_is_current(&self, backup: &State) -> Result<(), Status> {
-        let has_other_ca = async |node: &Node| {
-            let issuer = self
-                .cluster
-                .peers()
-                .credentials
-                .issuer_at(&node.info.peer_address.to_string())
-                .await?;
-            (!self.cluster.vault().key().knows_issuer(&issuer)).then(|| node.name.clone())
-        };
+        let nodes: Vec<&Node> = backup.nodes().values().take(NODES_ASKED).collect();
+        let answers = join_all(nodes.iter().map(|node| self.has_unknown_issuer(node))).await;
 
-        let answers = join_all(backup.nodes().values().take(NODES_ASKED).map(has_other_ca)).await;
-        match answers.into_iter().flatten().next() {
-            Some(node) => Err(Reason::RecoveryRefused.status(format!(
-                "this scheduler's cluster key hasn't signed the certificate of {node}; set the \
-                 scheduler up with the newest key, or stop the agents if that is lost \
-                 (docs/recovery.md)"
-            ))),
-            None => Ok(()),
+        for (node, is_unknown) in nodes.iter().zip(answers) {
+            if is_unknown {
+                return Err(Reason::RecoveryRefused.status(format!(
+                    "this scheduler's cluster key hasn't signed the certificate of {}; set the \
+                     scheduler up with the newest key, or stop the agents if that is lost \
+                     (docs/recovery.md)",
+                    node.name
+                )));
+            }
         }
+
+        Ok(())
+    }
+
+    /// Whether a node responds with a certificate that this scheduler's cluster key hasn't signed.
+    async fn has_unknown_issuer(&self, node: &Node) -> bool {
+        let address = node.info.peer_address.to_string();
+        let issuer = self.cluster.peers().credentials.issuer_at(&address).await;
+        issuer.is_some_and(|issuer| !self.cluster.vault().key().knows_issuer(&issuer))
     }
 
     /// Refuses the backup of a cluster that none of the connecting nodes belongs to.
     fn check_nodes_belong_to(&self, cluster: ClusterId) -> Result<(), Status> {
         let nodes = self.cluster.refused_nodes();
-        let belongs = |why: &LogMismatch| *why == LogMismatch::EmptyScheduler { node: cluster };
-        match nodes.first_key_value().filter(|_| !nodes.values().any(belongs)) {
-            Some((node, why)) => Err(Reason::BackupUnusable
-                .status(format!("the backup is of cluster {cluster}, but on {node}, {why}"))),
-            None => Ok(()),
+        if nodes.values().any(|why| *why == LogMismatch::EmptyScheduler { node: cluster }) {
+            return Ok(());
         }
+
+        let Some((node, why)) = nodes.first_key_value() else { return Ok(()) };
+        let message = format!("the backup is of cluster {cluster}, but on {node}, {why}");
+        Err(Reason::BackupUnusable.status(message))
     }
 
     /// Refuses a restore while a scheduler that the backup lists still serves the cluster.
@@ -152,23 +156,31 @@ impl Api {
         let addresses = members.current().values().map(|member| member.address);
         let others: Vec<SocketAddr> =
             addresses.filter(|address| *address != self.cluster.address()).collect();
-        let serves = async |address: &SocketAddr| {
-            let channel =
-                self.cluster.peers().connect(*address, ExpectedPeer::AnyScheduler).ok()?;
-            let has_data = match self.cluster.fetch_status(channel).await {
-                Ok(status) => status.cluster_id == cluster.to_string(),
-                Err(refusal) => Reason::of(&refusal) == Some(Reason::SchedulerRemoved),
-            };
-            has_data.then_some(*address)
+        let answers =
+            join_all(others.iter().map(|address| self.has_data_of(*address, cluster))).await;
+
+        for (address, has_data) in others.iter().zip(answers) {
+            if has_data {
+                return Err(Reason::RecoveryRefused.status(format!(
+                    "the scheduler at {address} still has the cluster's data, which is newer than a \
+                     backup; add this scheduler to it, after `clusterctl cluster recover` if its \
+                     quorum is lost"
+                )));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Whether a scheduler responds at `address` that has the data of `cluster`.
+    async fn has_data_of(&self, address: SocketAddr, cluster: ClusterId) -> bool {
+        let Ok(channel) = self.cluster.peers().connect(address, ExpectedPeer::AnyScheduler) else {
+            return false;
         };
 
-        match join_all(others.iter().map(serves)).await.into_iter().flatten().next() {
-            Some(address) => Err(Reason::RecoveryRefused.status(format!(
-                "the scheduler at {address} still has the cluster's data, which is newer than a \
-                 backup; add this scheduler to it, after `clusterctl cluster recover` if its \
-                 quorum is lost"
-            ))),
-            None => Ok(()),
+        match self.cluster.fetch_status(channel).await {
+            Ok(status) => status.cluster_id == cluster.to_string(),
+            Err(refusal) => Reason::of(&refusal) == Some(Reason::SchedulerRemoved),
         }
     }
 

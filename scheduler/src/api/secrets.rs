@@ -181,20 +181,17 @@ impl NodeSecretService for Api {
     async fn fetch(&self, request: Request<SecretSource>) -> RpcResult<SecretContent> {
         let node = auth::node(&request)?;
         let source = SecretRef::try_from(request.into_inner())?;
-        let values = self.read(|state| {
-            state
-                .may_fetch(&node, &source)
-                .then(|| state.secret(&source.id)?.version(&source).cloned())
-        });
+        let values = self
+            .read(|state| {
+                if !state.may_fetch(&node, &source) {
+                    let secret = format!("{} {}", source.id.kind, source.reference());
+                    return Err(auth::denied(format!("no task on {node} uses {secret}")));
+                }
+                Ok(state.secret(&source.id).and_then(|secret| secret.version(&source)).cloned())
+            })
+            .await??;
 
-        let denied = || {
-            auth::denied(format!(
-                "no task on {node} uses {} {}",
-                source.id.kind,
-                source.reference()
-            ))
-        };
-        self.content(&source, values.await?.ok_or_else(denied)?).map(Response::new)
+        self.content(&source, values).map(Response::new)
     }
 }
 

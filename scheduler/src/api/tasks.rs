@@ -174,17 +174,21 @@ fn migration_activity(state: &State, task: &Task) -> TransferPhase {
 /// Returns the API status of each container of a multi-container task, in template order. Empty for
 /// a single-container task.
 fn render_containers(state: &State, task: &Task) -> Vec<wire::ContainerStatus> {
-    let template = state.template_of(task).filter(|t| t.containers.len() > 1);
-    let render = |container: &Container| {
-        let reported =
-            task.observed.containers.iter().find(|reported| reported.name == container.name);
-        wire::ContainerStatus {
-            name: container.name.clone(),
-            image: container.image.clone(),
-            init: container.is_init,
-            ..reported.cloned().map(Into::into).unwrap_or_default()
-        }
-    };
+    let Some(template) = state.template_of(task) else { return Vec::new() };
+    if template.containers.len() <= 1 {
+        return Vec::new();
+    }
 
-    template.into_iter().flat_map(|template| &template.containers).map(render).collect()
+    template.containers.iter().map(|container| render_container(task, container)).collect()
+}
+
+fn render_container(task: &Task, container: &Container) -> wire::ContainerStatus {
+    let reported = task.observed.containers.iter().find(|one| one.name == container.name);
+
+    wire::ContainerStatus {
+        name: container.name.clone(),
+        image: container.image.clone(),
+        init: container.is_init,
+        ..reported.cloned().map(Into::into).unwrap_or_default()
+    }
 }

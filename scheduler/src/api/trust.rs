@@ -197,12 +197,11 @@ impl TrustService for Api {
             }
         };
 
-        let unsaved = |_| {
-            Reason::ClusterKey.status(
+        if timeout(INSTALL_TIMEOUT, installed).await.is_err() {
+            return Err(Reason::ClusterKey.status(
                 "the rotation has started, but this scheduler failed to save the key; see its log",
-            )
-        };
-        timeout(INSTALL_TIMEOUT, installed).await.map_err(unsaved)?;
+            ));
+        }
         Ok(Response::new(wire::RotateClusterKeyResponse {
             number,
             ca_certificate: vault.key().roots_since(number),

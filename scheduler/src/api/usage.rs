@@ -40,8 +40,8 @@ impl Api {
         let responses =
             join_all(nodes.iter().map(|node| self.history_on(&state, node, request.clone()))).await;
 
-        if let Some(Err(status)) =
-            responses.first().filter(|_| responses.iter().all(Result::is_err))
+        if responses.iter().all(Result::is_err)
+            && let Some(Err(status)) = responses.first()
         {
             return Err(status.clone());
         }

@@ -23,12 +23,16 @@ pub fn problem(cluster: &Cluster) -> Option<&'static str> {
 
 /// Returns the routes `/healthz`, which says that the process runs, and `/readyz`.
 pub fn router(cluster: Cluster) -> Router {
-    let ready = move || {
-        let unready = problem(&cluster)
-            .map(|problem| (StatusCode::SERVICE_UNAVAILABLE, format!("{problem}\n")));
-        std::future::ready(unready.unwrap_or_else(|| (StatusCode::OK, "ok\n".into())))
-    };
-    Router::new().route("/healthz", get(async || "ok\n")).route("/readyz", get(ready))
+    Router::new()
+        .route("/healthz", get(async || "ok\n"))
+        .route("/readyz", get(move || std::future::ready(readiness(&cluster))))
+}
+
+fn readiness(cluster: &Cluster) -> (StatusCode, String) {
+    match problem(cluster) {
+        Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, format!("{problem}\n")),
+        None => (StatusCode::OK, "ok\n".into()),
+    }
 }
 
 /// Keeps the health service's status up to date.

@@ -41,9 +41,10 @@ pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
     if let Some(former) = logged.filter(|logged| *logged != cluster.address()) {
         let channel =
             cluster.peers().connect(former, ExpectedPeer::Exactly(Peer::Scheduler(own.id)))?;
-        let is_twin =
-            |other: VoterStatus| other.cluster_id == own.cluster_id && other.nonce != own.nonce;
-        if cluster.fetch_status(channel).await.is_ok_and(is_twin) {
+        if let Ok(other) = cluster.fetch_status(channel).await
+            && other.cluster_id == own.cluster_id
+            && other.nonce != own.nonce
+        {
             let reason = format!(
                 "scheduler {} already runs at {former}, and its copy could vote twice",
                 own.id
@@ -60,11 +61,15 @@ pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
         );
     }
 
-    let statuses = cluster.statuses().await;
-    let mut others = statuses.iter().filter(|other| other.reachable);
-    others
-        .find_map(|other| timing_difference(&own, other))
-        .map_or(Ok(()), |difference| bail!(difference))
+    for other in cluster.statuses().await {
+        if other.reachable
+            && let Some(difference) = timing_difference(&own, &other)
+        {
+            bail!(difference);
+        }
+    }
+
+    Ok(())
 }
 
 /// The error with which `cluster` refuses calls from its former member `id`.
@@ -84,22 +89,21 @@ pub fn is_removal(cluster: &Cluster, error: &Status) -> bool {
 /// A leader reschedules a lost node's tasks after its own `loss_ms`. If the previous leader granted
 /// longer leases, the node would still be running them.
 pub fn timing_difference(one: &VoterStatus, other: &VoterStatus) -> Option<String> {
-    let settings = |status: &VoterStatus| {
-        format!(
-            "scheduler {} has lease_ms = {} and loss_ms = {}",
-            status.id, status.lease_ms, status.loss_ms
-        )
-    };
+    if one.lease_ms == other.lease_ms && one.loss_ms == other.loss_ms {
+        return None;
+    }
 
-    ((one.lease_ms, one.loss_ms) != (other.lease_ms, other.loss_ms)).then(|| {
-        format!(
-            "{}, but {}, so tasks of a lost node could run twice; use the same [timing] on all \
-             schedulers. To change it, stop all schedulers, wait for the longer lease_ms, and \
-             start them again",
-            settings(other),
-            settings(one)
-        )
-    })
+    Some(format!(
+        "{}, but {}, so tasks of a lost node could run twice; use the same [timing] on all \
+         schedulers. To change it, stop all schedulers, wait for the longer lease_ms, and start \
+         them again",
+        describe_timing(other),
+        describe_timing(one)
+    ))
+}
+
+fn describe_timing(VoterStatus { id, lease_ms, loss_ms, .. }: &VoterStatus) -> String {
+    format!("scheduler {id} has lease_ms = {lease_ms} and loss_ms = {loss_ms}")
 }
 
 /// Announces this scheduler's address to the other members and in the log, until one says that it

@@ -141,27 +141,36 @@ pub fn renew_own(
         Renewer::new(&credentials.certificate().context("the scheduler has no certificate")?);
     renewer.subject.addresses.push(cluster.address().ip());
 
-    let mut renew = move |cluster: &Cluster| {
-        credentials.set_time(cluster.now_ms());
-        renewer.next(cluster)?.map_or(Ok(()), |renewal| anyhow::Ok(credentials.renew(&renewal)?))
-    };
-    renew(&cluster)?;
+    renew(&cluster, &credentials, &mut renewer)?;
 
     Ok(async move {
         let mut last_error = None;
         loop {
             sleep(RENEW_INTERVAL).await;
-            let error = install_key(&cluster)
-                .await
-                .and(renew(&cluster))
-                .err()
-                .map(|error| format!("{error:#}"));
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            let installed = install_key(&cluster).await;
+            let renewed = renew(&cluster, &credentials, &mut renewer);
+
+            let error = installed.and(renewed).err().map(|error| format!("{error:#}"));
+            if error != last_error
+                && let Some(error) = &error
+            {
                 tracing::error!("failed to update this scheduler's keys: {error}");
             }
             last_error = error;
         }
     })
+}
+
+fn renew(
+    cluster: &Cluster,
+    credentials: &Credentials,
+    renewer: &mut Renewer,
+) -> anyhow::Result<()> {
+    credentials.set_time(cluster.now_ms());
+    if let Some(renewal) = renewer.next(cluster)? {
+        credentials.renew(&renewal)?;
+    }
+    Ok(())
 }
 
 async fn install_key(cluster: &Cluster) -> anyhow::Result<()> {

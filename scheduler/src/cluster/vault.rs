@@ -87,18 +87,19 @@ impl Vault {
     ) -> Result<SealedValues, VaultError> {
         let keys = self.keys();
         let secret = state.secret(id);
-        let seal = |(key, value): (&String, &Vec<u8>)| {
+        let mut values = SealedValues::new();
+        for (key, value) in entries {
             let path = format!("{id}/{key}");
-            let old = secret.and_then(|secret| secret.values.get(key));
-            let sealed =
-                match old.filter(|old| keys.open(&path, old).is_ok_and(|old| old == *value)) {
-                    Some(same) => SealedValue { changed_ms: 0, ..same.clone() },
-                    None => keys.seal(state.trust().key_number(), &path, value)?,
-                };
-            Ok((key.clone(), sealed))
-        };
+            let sealed = match secret.and_then(|secret| secret.values.get(key)) {
+                Some(old) if keys.open(&path, old).is_ok_and(|plain| plain == *value) => {
+                    SealedValue { changed_ms: 0, ..old.clone() }
+                }
+                _ => keys.seal(state.trust().key_number(), &path, value)?,
+            };
+            values.insert(key.clone(), sealed);
+        }
 
-        entries.iter().map(seal).collect()
+        Ok(values)
     }
 
     /// Decrypts the values of a secret, each with the key that has encrypted it.
@@ -131,14 +132,12 @@ impl Vault {
         };
 
         let keys = self.keys();
-        let reencrypt = |(key, old): (&String, &SealedValue)| {
+        let mut ciphertexts = BTreeMap::new();
+        for (key, old) in values {
             let path = format!("{}/{key}", secret.id);
-            Ok((
-                old.ciphertext.clone(),
-                keys.seal(key_number, &path, &keys.open(&path, old)?)?.ciphertext,
-            ))
-        };
-        let ciphertexts = values.iter().map(reencrypt).collect::<Result<_, _>>()?;
+            let new = keys.seal(key_number, &path, &keys.open(&path, old)?)?;
+            ciphertexts.insert(old.ciphertext.clone(), new.ciphertext);
+        }
         Ok(Some(TrustChange::Reencrypt { secret: secret.id.clone(), key_number, ciphertexts }))
     }
 
@@ -214,19 +213,17 @@ impl Keys {
     }
 
     fn open(&self, path: &str, sealed: &SealedValue) -> Result<Vec<u8>, VaultError> {
-        let open = || {
-            let (cipher, _) = self.derived.get(&sealed.key_number)?;
-            let mut bytes = BASE64.decode(&sealed.ciphertext).ok()?;
-            let (nonce, rest) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
-            Some(
-                cipher
-                    .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(path), rest)
-                    .ok()?
-                    .to_vec(),
-            )
-        };
+        self.decrypt(path, sealed).ok_or_else(|| VaultError(path.into()))
+    }
 
-        open().ok_or_else(|| VaultError(path.into()))
+    fn decrypt(&self, path: &str, sealed: &SealedValue) -> Option<Vec<u8>> {
+        let (cipher, _) = self.derived.get(&sealed.key_number)?;
+        let mut bytes = BASE64.decode(&sealed.ciphertext).ok()?;
+        let (nonce, ciphertext) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
+
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let plain = cipher.open_in_place(nonce, Aad::from(path), ciphertext).ok()?;
+        Some(plain.to_vec())
     }
 }
 

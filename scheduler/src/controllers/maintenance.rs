@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use dray_model::TaskId;
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenancePhase, MaintenanceStep};
+use dray_model::{Node, TaskId};
 use dray_proto::internal::{
     HasFloatingIpRequest, RunCommandRequest, run_command_request, run_command_response,
 };
@@ -39,21 +39,17 @@ impl MaintenanceController {
     }
 
     async fn lead(&self) {
-        let is_running = |state: &State| {
-            state.open_maintenance().is_some_and(|open| open.phase == MaintenancePhase::Running)
-                && !state.identity().is_on_hold()
-        };
         loop {
             sleep(CHECK_INTERVAL).await;
             // A deposed leader must not reboot a machine for a step that has been canceled since.
-            if !self.cluster.handle().view(is_running)
+            if self.cluster.handle().view(|state| running_maintenance(state).is_none())
                 || self.cluster.local_read_index().await.is_err()
             {
                 continue;
             }
 
             let state = self.cluster.handle().view(State::clone);
-            let Some(running) = state.open_maintenance().filter(|_| is_running(&state)) else {
+            let Some(running) = running_maintenance(&state) else {
                 continue;
             };
 
@@ -87,28 +83,43 @@ impl MaintenanceController {
         question: AgentQuestion,
     ) -> Option<AgentAnswer> {
         let node = state.node(running.current()?)?;
-        let AgentQuestion::Run(command) = question else {
-            if let Some(task) = self.unacquired(state, running).await {
-                return Some(AgentAnswer::HookPending(task.clone()));
-            }
+        match question {
+            AgentQuestion::Connections => self.check_connections(state, running, node).await,
+            AgentQuestion::Run(command) => self.run_command(running, node, command).await,
+        }
+    }
 
-            let items = timeout(AGENT_TIMEOUT, self.api.connections(state, &node.name))
-                .await
-                .ok()?
-                .ok()?
-                .items;
-            let tasks =
-                items.iter().take(5).map(|item| item.task.as_str()).collect::<Vec<_>>().join(", ");
+    async fn check_connections(
+        &self,
+        state: &State,
+        running: &Maintenance,
+        node: &Node,
+    ) -> Option<AgentAnswer> {
+        if let Some(task) = self.unacquired(state, running).await {
+            return Some(AgentAnswer::HookPending(task.clone()));
+        }
 
-            let busy = || {
-                AgentAnswer::Busy(format!(
-                    "external connections of {tasks} still depend on {}",
-                    node.name
-                ))
-            };
-            return Some(if items.is_empty() { AgentAnswer::Done } else { busy() });
-        };
+        let response = timeout(AGENT_TIMEOUT, self.api.connections(state, &node.name)).await;
+        let Ok(Ok(connections)) = response else { return None };
+        if connections.items.is_empty() {
+            return Some(AgentAnswer::Done);
+        }
 
+        let tasks: Vec<&str> =
+            connections.items.iter().take(5).map(|item| item.task.as_str()).collect();
+        Some(AgentAnswer::Busy(format!(
+            "external connections of {} still depend on {}",
+            tasks.join(", "),
+            node.name
+        )))
+    }
+
+    async fn run_command(
+        &self,
+        running: &Maintenance,
+        node: &Node,
+        command: MachineCommand,
+    ) -> Option<AgentAnswer> {
         let command = match command {
             MachineCommand::Upgrade => run_command_request::Command::Upgrade(true),
             MachineCommand::Reboot => {
@@ -116,7 +127,6 @@ impl MaintenanceController {
             }
             MachineCommand::Shell(text) => run_command_request::Command::Shell(text),
         };
-
         let request = RunCommandRequest {
             started_ms: running.started_ms,
             attempt: running.attempt,
@@ -124,7 +134,9 @@ impl MaintenanceController {
         };
 
         let mut agent = self.agents.peer_client(&node.name, node.info.peer_address).ok()?;
-        Some(match try_call(AGENT_TIMEOUT, agent.run_command(request)).await?.outcome {
+        let response = try_call(AGENT_TIMEOUT, agent.run_command(request)).await?;
+
+        Some(match response.outcome {
             None => AgentAnswer::Busy(format!("the command is still running on {}", node.name)),
             Some(run_command_response::Outcome::Succeeded(_)) => AgentAnswer::Done,
             Some(run_command_response::Outcome::Failure(why)) => AgentAnswer::Failed(why),
@@ -158,4 +170,12 @@ impl MaintenanceController {
 
         None
     }
+}
+
+/// Returns the maintenance that the leader should drive now.
+fn running_maintenance(state: &State) -> Option<&Maintenance> {
+    if state.identity().is_on_hold() {
+        return None;
+    }
+    state.open_maintenance().filter(|open| open.phase == MaintenancePhase::Running)
 }

@@ -68,14 +68,14 @@ impl Prepulls {
         images: Vec<String>,
         pulled_for: Option<String>,
     ) -> Option<Result<(), String>> {
-        let start = || {
+        let pull = self.in_progress.entry(workload.clone()).or_insert_with(|| {
             AbortOnDropHandle::new(tokio::spawn(pull_all(self.pull.clone(), images, pulled_for)))
-        };
-        let joined =
-            self.in_progress.entry(workload.clone()).or_insert_with(start).now_or_never()?;
+        });
+        let joined = pull.now_or_never()?;
         self.in_progress.remove(workload);
+
         let (ended, result) = joined.ok()?;
-        (ended.elapsed() <= RESULT_AGE_MAX).then_some(result)
+        if ended.elapsed() <= RESULT_AGE_MAX { Some(result) } else { None }
     }
 }
 

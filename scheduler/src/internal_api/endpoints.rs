@@ -142,12 +142,11 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
     ) -> RpcResult<Self::WatchStream> {
         let node = auth::node(&request)?;
         let mut requests = request.into_inner();
-        let timed_out = |_| {
-            Status::deadline_exceeded("timed out waiting for the node to subscribe to endpoints")
+        let Ok(first) = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await else {
+            let message = "timed out waiting for the node to subscribe to endpoints";
+            return Err(Status::deadline_exceeded(message));
         };
-        let first =
-            timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await.map_err(timed_out)??;
-        let first = first.ok_or_else(|| ValidationError::field("follow", "is required"))?;
+        let first = first?.ok_or_else(|| ValidationError::field("follow", "is required"))?;
         let first = EndpointSubscription::try_from(first)?;
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         self.sync(first.allow_stale).await?;

@@ -24,7 +24,8 @@ const PHASES: [TaskPhase; 9] = {
 pub(super) fn add(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>, now_ms: u64) {
     add_nodes(scrape, state, usage);
     add_probes(scrape, state);
-    add_workloads(scrape, state, now_ms);
+    add_workloads(scrape, state);
+    add_tasks(scrape, state, now_ms);
     add_migrations(scrape, state);
     add_volumes(scrape, state, now_ms);
 }
@@ -88,7 +89,7 @@ fn add_probes(scrape: &mut Scrape, state: &State) {
         );
 }
 
-fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
+fn add_workloads(scrape: &mut Scrape, state: &State) {
     let services = state
         .workloads()
         .values()
@@ -112,18 +113,15 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
         .add("dray_workload_replicas_ready", "Ready tasks of a service or daemon", |one| {
             state.tasks_of(&one.name).filter(|task| state.is_task_ready(task)).count()
         });
+}
 
+fn add_tasks(scrape: &mut Scrape, state: &State, now_ms: u64) {
     let phases: Vec<_> = state.tasks().values().map(|task| task.observed.phase).collect();
     scrape.rows(PHASES, |phase| vec![("phase", spelled(phase))]).add(
         "dray_tasks",
         "Tasks in each phase",
         |phase| phases.iter().filter(|one| *one == phase).count(),
     );
-
-    let waiting_ms = |task: &Task| {
-        (state.is_waiting(task) && task.suspended.is_none())
-            .then(|| now_ms.saturating_sub(task.observed.since_ms.max(task.created_ms)))
-    };
 
     scrape
         .rows(state.tasks().values(), |task| task_labels(&task.id))
@@ -138,7 +136,7 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
             |task| task.observed.last_exit.map(|exit| exit.oom_killed),
         )
         .add("dray_task_pending_seconds", "How long the task has been waiting for a node", |task| {
-            waiting_ms(task).map(seconds)
+            waiting_ms(state, task, now_ms).map(seconds)
         })
         .add(
             "dray_task_migratable",
@@ -150,6 +148,14 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
             "Migrations that have failed or timed out since the last successful one",
             |task| Some(task.migration_history.faults).filter(|faults| *faults > 0),
         );
+}
+
+/// Returns how long a task has been waiting for a node, if it is.
+fn waiting_ms(state: &State, task: &Task, now_ms: u64) -> Option<u64> {
+    if !state.is_waiting(task) || task.suspended.is_some() {
+        return None;
+    }
+    Some(now_ms.saturating_sub(task.observed.since_ms.max(task.created_ms)))
 }
 
 fn add_migrations(scrape: &mut Scrape, state: &State) {

@@ -86,25 +86,23 @@ async fn fetch(leader: Channel, detail: UsageDetail<'_>) -> Result<Vec<NodeUsage
 /// Builds the Raft leader's response to a follower's request for the nodes' resource usage metrics.
 pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<NodeUsageReport> {
     let wanted: BTreeSet<&str> = request.nodes.iter().map(String::as_str).collect();
-    cluster.with_metrics(|state, metrics, now_ms| {
-        let report = |node| {
-            if request.totals_only {
-                Some(
-                    (&NodeUsage { other: metrics.total(node, now_ms)?, ..NodeUsage::default() })
-                        .into(),
-                )
-            } else {
-                Some(report_with_histories(&metrics.of_node(state, node, now_ms)?))
-            }
-        };
 
-        state
-            .nodes()
-            .keys()
-            .filter(|node| wanted.is_empty() || wanted.contains(node.as_str()))
-            .filter_map(|node| {
-                Some(NodeUsageReport { usage: Some(report(node)?), node: node.to_string() })
-            })
-            .collect()
+    cluster.with_metrics(|state, metrics, now_ms| {
+        let mut reports = Vec::new();
+        for node in state.nodes().keys() {
+            if !wanted.is_empty() && !wanted.contains(node.as_str()) {
+                continue;
+            }
+
+            let usage = if request.totals_only {
+                let Some(total) = metrics.total(node, now_ms) else { continue };
+                (&NodeUsage { other: total, ..NodeUsage::default() }).into()
+            } else {
+                let Some(histories) = metrics.of_node(state, node, now_ms) else { continue };
+                report_with_histories(&histories)
+            };
+            reports.push(NodeUsageReport { usage: Some(usage), node: node.to_string() });
+        }
+        reports
     })
 }

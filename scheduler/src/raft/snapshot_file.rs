@@ -31,14 +31,7 @@ impl StagedSnapshot {
     pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<StagedSnapshot, WalError> {
         let checksum = crc32fast::hash(snapshot);
         let path = directory.join(format!("{PREFIX}{checksum:08x}.new"));
-        let write = || -> std::io::Result<()> {
-            let mut file = File::create(&path)?;
-            file.write_all(&MAGIC)?;
-            file.write_all(&checksum.to_le_bytes())?;
-            file.write_all(snapshot)?;
-            file.sync_all()
-        };
-        write().map_err(|cause| io_error("write", &path, cause))?;
+        write_synced(&path, checksum, snapshot).map_err(|cause| io_error("write", &path, cause))?;
         Ok(StagedSnapshot { path, snapshot: snapshot.clone() })
     }
 
@@ -60,6 +53,14 @@ impl StagedSnapshot {
             .map_err(|cause| io_error("rename a snapshot to", &path, cause))?;
         sync_directory_of(&path)
     }
+}
+
+fn write_synced(path: &Path, checksum: u32, snapshot: &[u8]) -> std::io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(&MAGIC)?;
+    file.write_all(&checksum.to_le_bytes())?;
+    file.write_all(snapshot)?;
+    file.sync_all()
 }
 
 /// Reads and verifies the Raft snapshot file with sequence number `number`.
@@ -99,14 +100,14 @@ pub fn remove_others(directory: &Path, number: u64) -> Result<(), WalError> {
 /// # Errors
 /// Fails if `directory` is missing or unreadable.
 pub fn list(directory: &Path) -> Result<Vec<PathBuf>, WalError> {
-    let list = || {
-        std::fs::read_dir(directory)?
-            .map(|item| Ok(item?.path()))
-            .collect::<std::io::Result<Vec<_>>>()
-    };
-    let mut paths = list().map_err(|cause| io_error("list", directory, cause))?;
-    paths.retain(|path| {
-        path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
-    });
+    let failed = |cause| io_error("list", directory, cause);
+
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(directory).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        if entry.file_name().to_string_lossy().starts_with(PREFIX) {
+            paths.push(entry.path());
+        }
+    }
     Ok(paths)
 }

@@ -83,40 +83,45 @@ impl Credential {
         state: &State,
         now_ms: u64,
     ) -> Result<Identity, AuthenticationError> {
-        let find = |name: &str| {
-            state.user_named(name).and_then(|user| Some((user, user.definition.spec.as_user()?)))
-        };
         match self {
             Credential::Socket => {
                 Ok(Identity { name: ROOT.into(), spec: UserSpec::admin(), token: None })
             }
-            Credential::Certificate(name) => match find(name) {
-                Some((_, spec)) if spec.allow_certificate => {
-                    Ok(Identity { name: name.clone(), spec: spec.clone(), token: None })
+            Credential::Certificate(name) => {
+                match state.user_named(name).and_then(|user| user.definition.spec.as_user()) {
+                    Some(spec) if spec.allow_certificate => {
+                        Ok(Identity { name: name.clone(), spec: spec.clone(), token: None })
+                    }
+                    _ => Err(AuthenticationError::Certificate(name.clone())),
                 }
-                _ => Err(AuthenticationError::Certificate(name.clone())),
-            },
-            Credential::Token { user: name, id, hash } => {
-                let (user, spec) = find(name).ok_or(AuthenticationError::UnknownToken)?;
-                // The time that a comparison of hashes takes reveals nothing about the secret.
-                let token = user
-                    .status
-                    .get(id)
-                    .and_then(StatusEntry::as_token)
-                    .filter(|one| one.hash == *hash);
-                let token = token.ok_or(AuthenticationError::UnknownToken)?;
+            }
+            Credential::Token { user, id, hash } => {
+                let (spec, token) =
+                    find_token(state, user, id, hash).ok_or(AuthenticationError::UnknownToken)?;
                 if token.expires_ms <= now_ms {
                     return Err(AuthenticationError::Expired(id.clone()));
                 }
 
-                Ok(Identity {
-                    name: name.clone(),
-                    spec: spec.clone(),
-                    token: Some((id.clone(), token.clone())),
-                })
+                let token = Some((id.clone(), token.clone()));
+                Ok(Identity { name: user.clone(), spec: spec.clone(), token })
             }
         }
     }
+}
+
+/// Returns a user's spec and token `id`, if that token has the given hash.
+fn find_token<'a>(
+    state: &'a State,
+    user: &str,
+    id: &str,
+    hash: &str,
+) -> Option<(&'a UserSpec, &'a Token)> {
+    let user = state.user_named(user)?;
+    let spec = user.definition.spec.as_user()?;
+    let token = user.status.get(id).and_then(StatusEntry::as_token)?;
+
+    // The time that a comparison of hashes takes reveals nothing about the secret.
+    if token.hash == hash { Some((spec, token)) } else { None }
 }
 
 /// Returns the ID and the text of a new token.

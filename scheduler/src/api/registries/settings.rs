@@ -28,12 +28,7 @@ pub(super) fn entries(registry: &RegistrySettings) -> SecretEntries {
 
 /// Decodes container registry settings from a secret's key-value entries.
 pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> RegistrySettings {
-    let text = |key| {
-        entries
-            .get(key)
-            .map(|value| String::from_utf8_lossy(value).into_owned())
-            .unwrap_or_default()
-    };
+    let text = |key| entry_text(entries, key);
 
     RegistrySettings {
         host: host.into(),
@@ -45,6 +40,11 @@ pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> RegistrySetti
         mirrors: text("mirrors").split_whitespace().map(String::from).collect(),
         keys_pem: text("keys.pem"),
     }
+}
+
+fn entry_text(entries: &SecretEntries, key: &str) -> String {
+    let value = entries.get(key).map(Vec::as_slice).unwrap_or_default();
+    String::from_utf8_lossy(value).into_owned()
 }
 
 /// Returns `own` with every empty setting filled in from `other`.

@@ -85,16 +85,7 @@ impl Catalog {
         );
 
         if has_new_nodes {
-            let node = |node: &dray_model::Node| {
-                let can = &node.info.capabilities;
-                let known = CatalogNode {
-                    ip: node.overlay_ip,
-                    public_key: can.public_key.clone(),
-                    mtu: can.mtu,
-                };
-                (node.info.underlay_ip, known)
-            };
-            self.put_nodes(state.nodes().values().map(node).collect());
+            self.put_nodes(catalog_nodes(state));
         }
 
         self.version != before
@@ -105,9 +96,10 @@ impl Catalog {
     fn put_member(&mut self, state: &State, id: &TaskId) -> bool {
         let is_independent =
             state.workload(&id.workload).is_some_and(|one| !one.spec.unready_fallback);
-        let Some((_, Some(service))) =
-            self.services.get_mut(&id.workload).filter(|_| is_independent)
-        else {
+        if !is_independent {
+            return false;
+        }
+        let Some((_, Some(service))) = self.services.get_mut(&id.workload) else {
             return false;
         };
 
@@ -166,17 +158,24 @@ impl Catalog {
             return None;
         }
 
-        let changed =
-            self.changed.range(known.map_or(0, |known| known + 1)..).map(|(_, name)| name);
-        let service =
-            |name: &WorkloadName| Some((name.clone(), self.services.get(name)?.1.clone()));
         let is_full = known.is_none();
-        let services = changed
-            .filter_map(service)
-            .filter(|(_, service)| !is_full || service.is_some())
-            .collect();
-        let nodes = known.is_none_or(|known| known < self.nodes.0).then(|| self.nodes.1.clone());
-        Some(CatalogChange { is_full, has_more: false, services, nodes })
+        let first_unknown = known.map_or(0, |known| known + 1);
+
+        let mut change =
+            CatalogChange { is_full, has_more: false, services: Default::default(), nodes: None };
+        for (_, name) in self.changed.range(first_unknown..) {
+            let Some((_, service)) = self.services.get(name) else { continue };
+            // A full catalog needs no tombstones.
+            if service.is_some() || !is_full {
+                change.services.insert(name.clone(), service.clone());
+            }
+        }
+
+        let (nodes_version, nodes) = &self.nodes;
+        if *nodes_version >= first_unknown {
+            change.nodes = Some(nodes.clone());
+        }
+        Some(change)
     }
 }
 
@@ -185,19 +184,38 @@ fn service(state: &State, name: &WorkloadName) -> Option<Service> {
     let workload = state.workload(name)?;
     let falls_back =
         workload.spec.unready_fallback && !state.tasks_of(name).any(|task| is_ready(state, task));
-    let slot = |task: &Task| {
-        let runs = task.observed.phase == TaskPhase::Running
-            && task.desired == DesiredState::Run
-            && !task.paused;
-        (task.id.slot, member(task, if falls_back { runs } else { is_ready(state, task) }))
-    };
+
+    let mut tasks = BTreeMap::new();
+    for task in state.tasks_of(name) {
+        let gets_traffic = if falls_back { is_running(task) } else { is_ready(state, task) };
+        tasks.insert(task.id.slot, member(task, gets_traffic));
+    }
 
     Some(Service {
         address: workload.service_ip,
-        tasks: state.tasks_of(name).map(slot).collect(),
+        tasks,
         ports: workload.spec.template.ports().cloned().collect(),
         session_affinity: workload.spec.session_affinity,
     })
+}
+
+fn is_running(task: &Task) -> bool {
+    task.observed.phase == TaskPhase::Running && task.desired == DesiredState::Run && !task.paused
+}
+
+/// Returns the catalog's entries of all nodes, by underlay IP.
+fn catalog_nodes(state: &State) -> BTreeMap<Ipv4Addr, CatalogNode> {
+    let mut nodes = BTreeMap::new();
+    for node in state.nodes().values() {
+        let capabilities = &node.info.capabilities;
+        let entry = CatalogNode {
+            ip: node.overlay_ip,
+            public_key: capabilities.public_key.clone(),
+            mtu: capabilities.mtu,
+        };
+        nodes.insert(node.info.underlay_ip, entry);
+    }
+    nodes
 }
 
 fn member(task: &Task, ready: bool) -> ServiceTask {
