@@ -29,18 +29,13 @@ impl Binaries {
     pub fn next_to_current_exe() -> Result<Self> {
         let this = std::env::current_exe().context("failed to locate the current executable")?;
         let dir = this.parent().context("the current executable has no parent directory")?;
-        let find = |name: &str| {
-            let program = dir.join(name);
-            ensure!(
-                program.exists(),
-                "{} is missing: build it, or install it beside clusterctl",
-                program.display()
-            );
-            Ok(program)
-        };
-        let scheduler = find("dray-scheduler")?;
-        let agent = find("dray-node-agent")?;
-        Ok(Self { scheduler, agent, hollow: dir.join("dray-hollow"), clusterctl: this.clone() })
+
+        Ok(Self {
+            scheduler: require(dir, "dray-scheduler")?,
+            agent: require(dir, "dray-node-agent")?,
+            hollow: dir.join("dray-hollow"),
+            clusterctl: this.clone(),
+        })
     }
 
     pub(crate) fn of(&self, role: Role) -> &Path {
@@ -50,4 +45,14 @@ impl Binaries {
             Role::Client => &self.hollow,
         }
     }
+}
+
+fn require(dir: &Path, name: &str) -> Result<PathBuf> {
+    let binary = dir.join(name);
+    ensure!(
+        binary.exists(),
+        "{} is missing: build it, or install it beside clusterctl",
+        binary.display()
+    );
+    Ok(binary)
 }

@@ -93,10 +93,20 @@ fn try_remove(dirs: &[PathBuf]) -> Result<bool> {
 
 /// Lists a directory and all its descendant directories, parents first.
 fn tree(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    let own = dir.exists().then(|| dir.to_owned());
-    own.into_iter().chain(children.flat_map(|child| tree(&child.path()))).collect()
+    let mut dirs = Vec::new();
+    if dir.exists() {
+        dirs.push(dir.to_owned());
+    }
+
+    // A cgroup may be removed at any time.
+    let Ok(entries) = fs::read_dir(dir) else { return dirs };
+    for entry in entries.flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            dirs.extend(tree(&entry.path()));
+        }
+    }
+
+    dirs
 }
 
 /// Thaws a cgroup, if its hierarchy has a freezer.

@@ -180,17 +180,23 @@ fn remove_files(dir: &Path, resources: &HostResources, retain: Retain) -> Result
 
 /// Returns the paths to delete from a local cluster's directory when the cluster is torn down.
 fn files_of(dir: &Path, resources: &HostResources, retain: Retain) -> Vec<PathBuf> {
+    let mut files = Vec::new();
     match retain {
         Retain::Data => {
-            let temporary = |dir: &PathBuf| ["process.json", SOCKET].map(|file| dir.join(file));
-            resources.dirs.iter().flat_map(temporary).chain([pins_dir(dir)]).collect()
+            for member_dir in &resources.dirs {
+                files.push(member_dir.join("process.json"));
+                files.push(member_dir.join(SOCKET));
+            }
+            files.push(pins_dir(dir));
         }
         Retain::Nothing => {
-            let ours = ["ca", "admin", "logs"].map(|name| dir.join(name));
+            files.extend_from_slice(&resources.dirs);
+            files.extend(["ca", "admin", "logs"].map(|name| dir.join(name)));
             // Delete the record last, so that `down` can be retried after a failure.
-            resources.dirs.iter().cloned().chain(ours).chain([record_file(dir)]).collect()
+            files.push(record_file(dir));
         }
     }
+    files
 }
 
 /// Combines all failures into one error.

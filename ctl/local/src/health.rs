@@ -125,35 +125,36 @@ pub(crate) async fn wait(
 /// Bootstraps the Raft cluster on the first scheduler, or has an earlier scheduler add a later one.
 pub(crate) async fn join(layout: &Layout, scheduler: Member) -> Result<()> {
     wait_until_listening(layout, scheduler).await?;
-    let client = async |member| {
-        anyhow::Ok(ClusterServiceClient::new(connect(&layout.socket(member)).await?))
-    };
+
     if scheduler.number == 1 {
-        let created =
-            client(scheduler).await?.bootstrap_cluster(BootstrapClusterRequest::default()).await;
-        return created.map(drop).context("failed to bootstrap the cluster");
+        let mut client = ClusterServiceClient::new(connect(&layout.socket(scheduler)).await?);
+        client
+            .bootstrap_cluster(BootstrapClusterRequest::default())
+            .await
+            .context("failed to bootstrap the cluster")?;
+        return Ok(());
     }
 
     let deadline = Instant::now() + START_TIMEOUT;
     // Some of the earlier schedulers may be starting, or may have been removed.
     let mut earlier = (1..scheduler.number).map(Member::scheduler).cycle();
     loop {
-        let request =
-            AddSchedulerRequest { address: scheduler.listen().to_string(), validate_only: false };
-        let add = async {
-            anyhow::Ok(
-                client(earlier.next().unwrap_or(scheduler)).await?.add_scheduler(request).await?,
-            )
-        };
-
-        match add.await {
-            Ok(_) => return Ok(()),
+        let through = earlier.next().unwrap_or(scheduler);
+        match add_scheduler(&layout.socket(through), scheduler).await {
+            Ok(()) => return Ok(()),
             Err(error) if Instant::now() > deadline => {
                 return Err(error.context(format!("failed to add {scheduler}")));
             }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// Asks the scheduler at `socket` to add another.
+async fn add_scheduler(socket: &Path, new: Member) -> Result<()> {
+    let request = AddSchedulerRequest { address: new.listen().to_string(), validate_only: false };
+    ClusterServiceClient::new(connect(socket).await?).add_scheduler(request).await?;
+    Ok(())
 }
 
 /// Waits until a scheduler accepts connections on its socket. Fails if it exits.

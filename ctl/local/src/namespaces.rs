@@ -79,12 +79,13 @@ pub(crate) fn ensure_mount_namespace(layout: &Layout, node: Member) -> Result<()
 /// Lists the bind mounts in `/run/netns` of a local cluster's network namespaces, regardless of the
 /// cluster's recorded size.
 pub(crate) fn find_netns(layout: &Layout) -> Result<Vec<PathBuf>> {
-    let is_owned = |pin: &PathBuf| {
-        pin.file_name().and_then(|name| name.to_str()).is_some_and(|name| layout.owns_netns(name))
-    };
-    let mut found: Vec<_> = entries(Path::new(NETNS_DIR))?.into_iter().filter(is_owned).collect();
-    found.sort_unstable();
-    Ok(found)
+    let mut pins = entries(Path::new(NETNS_DIR))?;
+    pins.retain(|pin| {
+        let name = pin.file_name().and_then(|name| name.to_str());
+        name.is_some_and(|name| layout.owns_netns(name))
+    });
+    pins.sort_unstable();
+    Ok(pins)
 }
 
 /// Runs `work` on a new thread inside the namespaces of one of a local cluster's simulated

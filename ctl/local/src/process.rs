@@ -4,7 +4,7 @@
 //! A process is identified by its PID *and* start time, because the kernel reuses PIDs. Processes
 //! are never matched by name.
 
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::{CString, OsStr};
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -95,22 +95,26 @@ impl Process {
 
 /// Starts a daemon in the namespaces of the calling thread. Its output is appended to `log`.
 pub(crate) fn start(program: &Path, arguments: &[&OsStr], log: &Path) -> Result<Process> {
-    let text = |text: &OsStr| CString::new(text.as_bytes()).context("argument contains a NUL byte");
-    let arguments = [program.as_os_str()].into_iter().chain(arguments.iter().copied());
-    let arguments = arguments.map(text).collect::<Result<Vec<_>>>()?;
+    let mut argv = vec![c_string(program.as_os_str())?];
+    for argument in arguments {
+        argv.push(c_string(argument)?);
+    }
 
+    let mut environment = Vec::new();
+    for (key, value) in std::env::vars_os().filter(|(key, _)| key != "NO_COLOR") {
+        environment.push(c_string(&[key, value].join(OsStr::new("=")))?);
+    }
     // Disable colors, since the output goes to a file.
-    let plain = (OsString::from("NO_COLOR"), OsString::from("1"));
-    let environment = std::env::vars_os()
-        .filter(|(key, _)| *key != plain.0)
-        .chain([plain.clone()])
-        .map(|(key, value)| text(&[key.as_os_str(), value.as_os_str()].join(OsStr::new("="))))
-        .collect::<Result<Vec<_>>>()?;
+    environment.push(c"NO_COLOR=1".to_owned());
 
     let actions = streams(log)?;
-    let pid = posix_spawn(program, &actions, &attributes()?, &arguments, &environment)
+    let pid = posix_spawn(program, &actions, &attributes()?, &argv, &environment)
         .with_context(|| format!("failed to start {}", program.display()))?;
     Process::find(pid.as_raw()).with_context(|| format!("{} exited immediately", program.display()))
+}
+
+fn c_string(text: &OsStr) -> Result<CString> {
+    CString::new(text.as_bytes()).context("argument contains a NUL byte")
 }
 
 fn streams(log: &Path) -> Result<PosixSpawnFileActions> {

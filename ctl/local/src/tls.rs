@@ -16,22 +16,25 @@ const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Creates the cluster key and any missing certificates.
 pub(crate) fn ensure_certificates(layout: &Layout) -> Result<()> {
     let key = ensure_key(layout)?;
-    let issue = |peer, files| {
-        anyhow::Ok(key.credentials(&CertificateSubject::new(peer, LIFETIME))?.save(&files)?)
-    };
+
     for node in layout.members().into_iter().filter(|member| member.role == Role::Node) {
         let files = CertificateFiles::in_dir(&layout.member_dir(node).join("tls"));
         if !files.cert.exists() {
-            issue(Peer::Node(node.to_string().parse()?), files)?;
+            issue(&key, Peer::Node(node.to_string().parse()?), &files)?;
         }
     }
 
     let files = CertificateFiles::in_dir(&layout.dir.join("admin"));
     let admin = Credentials::load(&files).ok().and_then(|credentials| credentials.certificate());
     if admin.is_none_or(|admin| admin.issuer != key.issuer_name()) {
-        issue(Peer::User(FIRST_ADMIN.into()), files)?;
+        issue(&key, Peer::User(FIRST_ADMIN.into()), &files)?;
     }
 
+    Ok(())
+}
+
+fn issue(key: &ClusterKey, peer: Peer, files: &CertificateFiles) -> Result<()> {
+    key.credentials(&CertificateSubject::new(peer, LIFETIME))?.save(files)?;
     Ok(())
 }
 

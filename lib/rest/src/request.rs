@@ -106,24 +106,15 @@ async fn read_text(body: Body, version: Version, content_type: &str) -> Result<S
         return Err(Error::http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
 
-    let too_slow = |_| {
-        Error::http(
-            StatusCode::REQUEST_TIMEOUT,
-            format!("the body didn't arrive within {BODY_TIMEOUT:?}"),
-        )
+    let Ok(bytes) = tokio::time::timeout(BODY_TIMEOUT, read_bytes(body, version)).await else {
+        let message = format!("the body didn't arrive within {BODY_TIMEOUT:?}");
+        return Err(Error::http(StatusCode::REQUEST_TIMEOUT, message));
     };
-    let bytes =
-        tokio::time::timeout(BODY_TIMEOUT, read_bytes(body, version)).await.map_err(too_slow)??;
-    String::from_utf8(bytes).map_err(|_| ValidationError::field("body", "must be UTF-8").into())
+
+    String::from_utf8(bytes?).map_err(|_| ValidationError::field("body", "must be UTF-8").into())
 }
 
 async fn read_bytes(body: Body, version: Version) -> Result<Vec<u8>, Error> {
-    let too_large = || {
-        Error::http(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the body exceeds {} MiB", BODY_BYTES_MAX >> 20),
-        )
-    };
     if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
         return Err(too_large());
     }
@@ -138,6 +129,11 @@ async fn read_bytes(body: Body, version: Version) -> Result<Vec<u8>, Error> {
     }
 
     Ok(bytes)
+}
+
+fn too_large() -> Error {
+    let message = format!("the body exceeds {} MiB", BODY_BYTES_MAX >> 20);
+    Error::http(StatusCode::PAYLOAD_TOO_LARGE, message)
 }
 
 /// Checks the syntax of a body that claims to be JSON, because the parser accepts any YAML.

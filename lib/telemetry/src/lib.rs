@@ -23,11 +23,14 @@ pub fn install(default_filter: &str) {
     LazyLock::force(&STARTED);
     let filter =
         EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
-    let journal =
-        std::env::var("DRAY_LOG").is_ok_and(|to| to == "journald").then(tracing_journald::layer);
-    let (journal, error) =
-        journal.transpose().map_or_else(|error| (None, Some(error)), |layer| (layer, None));
-    let journal = journal.map(|layer| layer.with_field_prefix(Some("DRAY".into())));
+    let mut journal = None;
+    let mut journal_error = None;
+    if std::env::var("DRAY_LOG").is_ok_and(|to| to == "journald") {
+        match tracing_journald::layer() {
+            Ok(layer) => journal = Some(layer.with_field_prefix(Some("DRAY".into()))),
+            Err(error) => journal_error = Some(error),
+        }
+    }
 
     // A span's end is logged with its duration, which only somebody who debugs wants to see.
     let is_debugging = filter.max_level_hint() >= Some(LevelFilter::DEBUG);
@@ -40,12 +43,10 @@ pub fn install(default_filter: &str) {
         .log_internal_errors(false)
         .with_span_events(span_events);
 
-    tracing_subscriber::registry()
-        .with(filter)
-        .with(journal.is_none().then_some(text))
-        .with(journal)
-        .init();
-    if let Some(error) = error {
+    let text = if journal.is_none() { Some(text) } else { None };
+    tracing_subscriber::registry().with(filter).with(text).with(journal).init();
+
+    if let Some(error) = journal_error {
         tracing::warn!("logging to stderr, because journald is unreachable: {error}");
     }
 }

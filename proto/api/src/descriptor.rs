@@ -59,12 +59,18 @@ fn option(options: &DynamicMessage, name: &str) -> Option<Value> {
 /// Returns the name of an enum value in JSON: `onFailure` for `RESTART_MODE_ON_FAILURE`.
 pub(crate) fn value_name(value: &EnumValueDescriptor) -> String {
     let prefix_words = value.parent_enum().name().chars().filter(char::is_ascii_uppercase).count();
-    let word = |(i, word): (usize, &str)| match (i, word) {
-        (0, _) => word.to_ascii_lowercase(),
-        (_, "IP") => word.to_owned(),
-        _ => word[..1].to_owned() + &word[1..].to_ascii_lowercase(),
-    };
-    value.name().split('_').skip(prefix_words).enumerate().map(word).collect()
+    let mut words = value.name().split('_').skip(prefix_words);
+
+    let mut name = words.next().unwrap_or_default().to_ascii_lowercase();
+    for word in words {
+        if word == "IP" {
+            name.push_str(word);
+        } else {
+            name.push_str(&word[..1]);
+            name.push_str(&word[1..].to_ascii_lowercase());
+        }
+    }
+    name
 }
 
 /// Returns the JSON names of an enum's values, without the one for zero, which means that the field

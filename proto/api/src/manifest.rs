@@ -129,13 +129,13 @@ fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
         }
     };
 
-    let locate = |Violation { field, problem }| Problem {
-        position: tree.nearest(&field).location.key,
-        field,
-        text: problem,
-    };
-    check(definition.clone())
-        .map_err(|invalid| invalid.violations.into_iter().map(locate).collect::<Vec<_>>())?;
+    if let Err(invalid) = check(definition.clone()) {
+        for Violation { field, problem } in invalid.violations {
+            let position = tree.nearest(&field).location.key;
+            problems.push(Problem { position, field, text: problem });
+        }
+        return Err(problems);
+    }
 
     Ok(Document { definition, tree })
 }
@@ -145,24 +145,27 @@ fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
 fn check_header(tree: &mut Node) -> Vec<Problem> {
     let position = tree.location.value;
     let tree::Value::Map(entries) = &mut tree.value else { return Vec::new() };
-    let missing = ["apiVersion", "kind"]
-        .into_iter()
-        .filter(|key| entries.iter().all(|(name, _)| name != key));
-    let mut problems: Vec<Problem> = missing
-        .map(|key| Problem { position, field: key.into(), text: "missing required field".into() })
-        .collect();
+    let mut problems = Vec::new();
+    for key in ["apiVersion", "kind"] {
+        if entries.iter().all(|(name, _)| name != key) {
+            let text = "missing required field".into();
+            problems.push(Problem { position, field: key.into(), text });
+        }
+    }
 
-    let is_known = |node: &Node| {
-        KINDS.iter().any(|kind| node.text().is_ok_and(|text| text.eq_ignore_ascii_case(kind)))
-    };
-    for (field, node) in
-        entries.extract_if(.., |(key, node)| key == "kind" && !is_known(node)).take(1)
+    if let Some(index) =
+        entries.iter().position(|(key, node)| key == "kind" && !is_known_kind(node))
     {
+        let (field, node) = entries.remove(index);
         let text = unknown_value(&field, node.text().unwrap_or_default(), KINDS);
         problems.push(Problem { position: node.location.value, field, text });
     }
 
     problems
+}
+
+fn is_known_kind(node: &Node) -> bool {
+    node.text().is_ok_and(|text| KINDS.iter().any(|kind| text.eq_ignore_ascii_case(kind)))
 }
 
 fn read<M: prost::Name + Default>(tree: &Node) -> Result<M, Vec<Problem>> {
@@ -199,9 +202,11 @@ pub fn qualify(
     let named = [in_name, Some(own.as_str()).filter(|own| !own.is_empty()), namespace];
     let first = named.into_iter().flatten().next().unwrap_or(namespace::DEFAULT).to_owned();
     if let Some(other) = named.into_iter().flatten().find(|other| *other != first) {
-        let hint = in_name
-            .map(|_| format!("; to move it, remove \".{first}\" from metadata.name"))
-            .unwrap_or_default();
+        let hint = if in_name.is_some() {
+            format!("; to move it, remove \".{first}\" from metadata.name")
+        } else {
+            String::new()
+        };
         return refuse(format!(
             "the object is in the namespace {first:?}, but {other:?} was specified too{hint}"
         ));

@@ -107,12 +107,13 @@ pub enum Mismatch {
 
 /// Returns the routes of all calls, ordered by service.
 pub fn routes(pool: &DescriptorPool) -> Vec<Route> {
-    let of_call = |call: MethodDescriptor| {
-        descriptor::routes_of(&call)
-            .into_iter()
-            .map(move |option| Route::new(&option, call.clone()))
-    };
-    descriptor::calls(pool).into_iter().flat_map(of_call).collect()
+    let mut routes = Vec::new();
+    for call in descriptor::calls(pool) {
+        for option in descriptor::routes_of(&call) {
+            routes.push(Route::new(&option, call.clone()));
+        }
+    }
+    routes
 }
 
 /// Returns the route of a request, and what else its path says.
@@ -250,10 +251,15 @@ impl Route {
     /// parameter.
     fn capture<'p>(&self, path: &'p str) -> Option<&'p str> {
         let Some((prefix, name, suffix)) = split(&self.path) else {
-            return (self.path == path).then_some("");
+            return if self.path == path { Some("") } else { None };
         };
+
         let value = path.strip_prefix(prefix)?.strip_suffix(suffix)?;
-        (!value.is_empty() && (name.ends_with('*') || !value.contains('/'))).then_some(value)
+        let allows_slashes = name.ends_with('*');
+        if value.is_empty() || (value.contains('/') && !allows_slashes) {
+            return None;
+        }
+        Some(value)
     }
 }
 

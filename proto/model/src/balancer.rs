@@ -97,16 +97,7 @@ impl FromStr for QuietHours {
     type Err = String;
     fn from_str(text: &str) -> Result<QuietHours, String> {
         let (period, time_zone) = text.split_once(' ').unwrap_or((text, "UTC"));
-        let minute = |time: &str| {
-            let (hour, minute) = time.split_once(':')?;
-            let hour = hour.parse::<u32>().ok()?;
-            let minute = minute.parse::<u32>().ok()?;
-            (hour < 24 && minute < 60).then(|| hour * 60 + minute)
-        };
-        let period =
-            period.split_once('-').and_then(|(from, to)| Some((minute(from)?, minute(to)?)));
-        let (from_minute, to_minute) = period
-            .filter(|(from, to)| from != to)
+        let (from_minute, to_minute) = parse_period(period)
             .ok_or("expected two different times of day as HH:MM-HH:MM, such as 09:00-17:00")?;
         Tz::from_str(time_zone).map_err(|_| {
             format!("unknown time zone {time_zone:?}: use a name such as Europe/Berlin")
@@ -114,6 +105,21 @@ impl FromStr for QuietHours {
 
         Ok(QuietHours { from_minute, to_minute, time_zone: time_zone.into() })
     }
+}
+
+/// Parses `HH:MM-HH:MM` into two different minutes of the day.
+fn parse_period(text: &str) -> Option<(u32, u32)> {
+    let (from, to) = text.split_once('-')?;
+    let from = minute_of_day(from)?;
+    let to = minute_of_day(to)?;
+    if from == to { None } else { Some((from, to)) }
+}
+
+fn minute_of_day(time: &str) -> Option<u32> {
+    let (hour, minute) = time.split_once(':')?;
+    let hour: u32 = hour.parse().ok()?;
+    let minute: u32 = minute.parse().ok()?;
+    if hour < 24 && minute < 60 { Some(hour * 60 + minute) } else { None }
 }
 
 impl fmt::Display for QuietHours {

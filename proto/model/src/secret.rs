@@ -74,9 +74,15 @@ impl Secret {
     /// The version of the secret whose fingerprint is recorded in the reference `source` (its
     /// `pin`). If none matches, returns the newest version that has the referenced key.
     pub fn version(&self, source: &SecretRef) -> Option<&SealedValues> {
-        let versions = || std::iter::once(&self.values).chain(&self.previous);
-        let usable = || versions().filter(|values| source.fingerprint(values).is_some());
-        usable().find(|values| source.fingerprint(values) == source.pin).or_else(|| usable().next())
+        let mut newest_usable = None;
+        for values in std::iter::once(&self.values).chain(&self.previous) {
+            let Some(fingerprint) = source.fingerprint(values) else { continue };
+            if source.pin == Some(fingerprint) {
+                return Some(values);
+            }
+            newest_usable = newest_usable.or(Some(values));
+        }
+        newest_usable
     }
 }
 

@@ -1,7 +1,7 @@
 //! Label selectors: `key=value`, `key!=value`, `key`, `!key`, `key in (a,b)`, `key notin (a,b)`,
 //! joined by commas.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -38,18 +38,28 @@ struct Requirement {
 impl FromStr for Selector {
     type Err = SelectorError;
     fn from_str(text: &str) -> Result<Selector, SelectorError> {
-        let mut in_list = false;
-        let separates = |c: char| {
-            in_list = c == '(' || (in_list && c != ')');
-            c == ',' && !in_list
-        };
-        let parts = text.split(separates).map(str::trim);
-        let parts = parts.filter(|_| !text.trim().is_empty());
-        Ok(Selector {
-            text: text.into(),
-            requirements: parts.map(Requirement::parse).collect::<Result<_, _>>()?,
-        })
+        let mut requirements = Vec::new();
+        if !text.trim().is_empty() {
+            for part in split_requirements(text) {
+                requirements.push(Requirement::parse(part.trim())?);
+            }
+        }
+
+        Ok(Selector { text: text.into(), requirements })
     }
+}
+
+/// Splits a selector at the commas that aren't in a list such as `(a,b)`.
+fn split_requirements(text: &str) -> impl Iterator<Item = &str> {
+    let mut in_list = false;
+    text.split(move |c: char| {
+        match c {
+            '(' => in_list = true,
+            ')' => in_list = false,
+            _ => {}
+        }
+        c == ',' && !in_list
+    })
 }
 
 string_conversions!(Selector);
@@ -100,21 +110,32 @@ impl Selector {
 /// Finds a label key whose requirements are unsatisfiable for a node that has the labels `fixed`
 /// and must match all `selectors`.
 pub(crate) fn contradiction<'a>(fixed: &Labels, selectors: &[&'a Selector]) -> Option<&'a String> {
-    let all = || selectors.iter().flat_map(|selector| &selector.requirements);
-    let can_hold = |key: &String| {
-        let rules: Vec<_> = all().filter(|rule| rule.key == *key).collect();
-        let holds = |value: Option<&String>| rules.iter().all(|rule| rule.admits(value));
-        let listed =
-            rules.iter().find_map(|rule| rule.values.as_ref().filter(|_| !rule.is_negated));
-        match (fixed.get(key), listed) {
-            (Some(value), _) => holds(Some(value)),
-            (None, Some(values)) => values.iter().any(|value| holds(Some(value))),
-            // A comma stands for "any other value", because no value list can contain it.
-            (None, None) => holds(None) || holds(Some(&",".into())),
-        }
-    };
+    let mut rules_by_key: BTreeMap<&String, Vec<&Requirement>> = BTreeMap::new();
+    for rule in selectors.iter().flat_map(|selector| &selector.requirements) {
+        rules_by_key.entry(&rule.key).or_default().push(rule);
+    }
 
-    all().map(|rule| &rule.key).collect::<BTreeSet<_>>().into_iter().find(|key| !can_hold(key))
+    for (key, rules) in rules_by_key {
+        if !is_satisfiable(&rules, fixed.get(key)) {
+            return Some(key);
+        }
+    }
+    None
+}
+
+/// Whether a label can meet all `rules`, with the value `fixed` if there is one.
+fn is_satisfiable(rules: &[&Requirement], fixed: Option<&String>) -> bool {
+    let holds = |value: Option<&String>| rules.iter().all(|rule| rule.admits(value));
+    if fixed.is_some() {
+        return holds(fixed);
+    }
+
+    let listed = rules.iter().filter(|rule| !rule.is_negated).find_map(|rule| rule.values.as_ref());
+    match listed {
+        Some(values) => values.iter().any(|value| holds(Some(value))),
+        // A comma stands for "any other value", because no value list can contain it.
+        None => holds(None) || holds(Some(&",".into())),
+    }
 }
 
 impl Requirement {

@@ -28,12 +28,19 @@ pub fn signal_number(text: &str) -> Result<i32, UnknownSignal> {
 
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    let offset = |prefix| name.strip_prefix(prefix)?.parse::<u8>().ok().map(i32::from);
-    let real_time =
-        offset("RTMIN+").map(|up| RTMIN + up).or_else(|| Some(RTMAX - offset("RTMAX-")?));
-    let named = NAMES.into_iter().zip(1..).chain(ALIASES).find(|(known, _)| *known == name);
-    let real_time = real_time.filter(|number| (RTMIN..=RTMAX).contains(number));
-    named.map(|(_, number)| number).or(real_time).ok_or(UnknownSignal)
+    match NAMES.into_iter().zip(1..).chain(ALIASES).find(|(known, _)| *known == name) {
+        Some((_, number)) => Ok(number),
+        None => real_time_number(name).ok_or(UnknownSignal),
+    }
+}
+
+/// Parses a name such as `RTMIN+3` or `RTMAX-1`.
+fn real_time_number(name: &str) -> Option<i32> {
+    let number = match name.strip_prefix("RTMIN+") {
+        Some(offset) => RTMIN + i32::from(offset.parse::<u8>().ok()?),
+        None => RTMAX - i32::from(name.strip_prefix("RTMAX-")?.parse::<u8>().ok()?),
+    };
+    if (RTMIN..=RTMAX).contains(&number) { Some(number) } else { None }
 }
 
 #[cfg(test)]

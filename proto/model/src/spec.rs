@@ -362,10 +362,11 @@ impl Template {
             container.lifecycle.pre_stop.clone_from(&to.lifecycle.pre_stop);
 
             for volume in &mut container.volumes {
-                let is_same = |to: &&VolumeMount| {
-                    (&to.name, &to.mount_path) == (&volume.name, &volume.mount_path)
-                };
-                if let Some(to) = to.volumes.iter().find(is_same) {
+                let same = to
+                    .volumes
+                    .iter()
+                    .find(|to| to.name == volume.name && to.mount_path == volume.mount_path);
+                if let Some(to) = same {
                     *volume = VolumeMount {
                         replicas: volume.replicas,
                         read_only: volume.read_only,

@@ -86,18 +86,15 @@ impl NodeUsage {
 
     /// Total CPU and memory usage of the node.
     pub fn total(&self) -> TaskUsage {
-        let sum = |of: fn(&TaskUsage) -> u64| {
-            self.tasks.values().map(of).fold(of(&self.other), u64::saturating_add)
-        };
-        let cpu_millis = sum(|one| one.cpu_millis);
-        let working_set_bytes = sum(|one| one.working_set_bytes);
-
-        TaskUsage {
-            cpu_millis,
-            working_set_bytes,
-            unreclaimable_bytes: sum(|one| one.unreclaimable_bytes),
-            ..self.other
+        let mut total = self.other;
+        for task in self.tasks.values() {
+            total.cpu_millis = total.cpu_millis.saturating_add(task.cpu_millis);
+            total.working_set_bytes =
+                total.working_set_bytes.saturating_add(task.working_set_bytes);
+            total.unreclaimable_bytes =
+                total.unreclaimable_bytes.saturating_add(task.unreclaimable_bytes);
         }
+        total
     }
 
     /// Whether the node's CPUs are fully used.
@@ -226,8 +223,9 @@ impl UsageHistory {
             self.peak_at_ms = now_ms;
         }
 
-        (self.at_ms, self.span_ms, self.last) =
-            (now_ms, (self.span_ms + elapsed_ms).min(HISTORY_MS), usage);
+        self.at_ms = now_ms;
+        self.span_ms = (self.span_ms + elapsed_ms).min(HISTORY_MS);
+        self.last = usage;
     }
 
     /// The task's CPU demand over time, as of `now_ms`. Samples from before the usage history

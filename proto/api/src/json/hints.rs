@@ -282,13 +282,17 @@ pub(super) fn for_field(path: &str) -> Option<String> {
         section => section,
     };
 
+    if let Some(advice) = lookup(FIELDS, section, name) {
+        return Some(advice.into());
+    }
+
     // Compose has no containers, so its users write their fields further out.
     let is_outside = section == "spec" || (section == "template" && name != "restart");
-    let misplaced = || {
-        let advice = lookup(FIELDS, "container", name).filter(|_| is_outside)?;
-        Some(format!("{advice}; a container's fields go in `spec.template.containers`"))
-    };
-    lookup(FIELDS, section, name).map(String::from).or_else(misplaced)
+    if is_outside && let Some(advice) = lookup(FIELDS, "container", name) {
+        return Some(format!("{advice}; a container's fields go in `spec.template.containers`"));
+    }
+
+    None
 }
 
 /// Returns what to write instead of a value that the manifest field at `path` doesn't accept.
@@ -317,6 +321,11 @@ fn keys_innermost_first(path: &str) -> impl Iterator<Item = &str> {
 }
 
 fn lookup(table: &[(&str, &str, &'static str)], section: &str, name: &str) -> Option<&'static str> {
-    let has_name = |names: &str| names.split(' ').any(|known| known.eq_ignore_ascii_case(name));
-    table.iter().find(|row| row.0 == section && has_name(row.1)).map(|row| row.2)
+    for &(row_section, names, advice) in table {
+        if row_section == section && names.split(' ').any(|known| known.eq_ignore_ascii_case(name))
+        {
+            return Some(advice);
+        }
+    }
+    None
 }

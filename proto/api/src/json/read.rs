@@ -176,11 +176,13 @@ impl Reader {
     }
 
     fn map(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
-        let entries = self.entries(node, path)?.iter();
-        let entry = |(key, value): &(String, Node)| {
-            Some((MapKey::String(key.clone()), self.value(value, kind, &child(path, key))?))
-        };
-        Some(Value::Map(entries.filter_map(entry).collect()))
+        let mut entries = Vec::new();
+        for (key, entry) in self.entries(node, path)? {
+            if let Some(value) = self.value(entry, kind, &child(path, key)) {
+                entries.push((MapKey::String(key.clone()), value));
+            }
+        }
+        Some(Value::Map(entries.into_iter().collect()))
     }
 
     fn list(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
@@ -270,19 +272,12 @@ fn scalar(text: &str, kind: &Kind, path: &str) -> Result<Value, String> {
 
 /// Reads a `Timestamp` or a `Duration`, which have the same fields.
 fn time(text: &str, of: &MessageDescriptor) -> Result<Value, String> {
-    let time: Duration = if of.full_name() == DURATION {
-        // humantime panics on a sum of 2^64 seconds.
-        let is_small = text.len() <= 64
-            && text.split(|c: char| !c.is_ascii_digit()).all(|digits| digits.len() <= 10);
-        let parsed = is_small.then(|| humantime::parse_duration(text).ok()).flatten();
-        parsed.ok_or_else(|| {
+    let time = if of.full_name() == DURATION {
+        parse_duration(text).ok_or_else(|| {
             format!("invalid duration {text:?}: use a value such as 250ms, 10s or 1m 30s")
         })?
     } else {
-        let time = humantime::parse_rfc3339_weak(text)
-            .ok()
-            .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        time.ok_or_else(|| {
+        parse_unix_time(text).ok_or_else(|| {
             format!("invalid time {text:?}: use a value such as 2026-01-31T12:00:00Z")
         })?
     };
@@ -292,6 +287,20 @@ fn time(text: &str, of: &MessageDescriptor) -> Result<Value, String> {
     message.set_field_by_number(2, Value::I32(time.subsec_nanos().cast_signed()));
 
     Ok(Value::Message(message))
+}
+
+fn parse_duration(text: &str) -> Option<Duration> {
+    // humantime panics on a sum of 2^64 seconds.
+    let mut numbers = text.split(|c: char| !c.is_ascii_digit());
+    if text.len() > 64 || numbers.any(|digits| digits.len() > 10) {
+        return None;
+    }
+
+    humantime::parse_duration(text).ok()
+}
+
+fn parse_unix_time(text: &str) -> Option<Duration> {
+    humantime::parse_rfc3339_weak(text).ok()?.duration_since(UNIX_EPOCH).ok()
 }
 
 /// Returns the problem with a value that is none of the `known` ones.

@@ -28,35 +28,15 @@ impl Route {
         body: &str,
     ) -> Result<DynamicMessage, ValidationError> {
         let mut root = self.body_tree(body)?;
-        for (i, pair) in
-            query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()).enumerate()
-        {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let (name, value) = (decode(name, name)?, decode(name, value)?);
-            if i == PARAMETERS_MAX {
-                return Err(ValidationError::field(
-                    &name,
-                    "the query string has too many parameters",
-                ));
+        self.add_query(&mut root, query)?;
+
+        let parameter = match &self.parameter {
+            Some(super::Parameter { field, .. }) => {
+                Some((field.as_str(), decode(field, &path.parameter)?))
             }
-
-            if self
-                .body_field()
-                .is_some_and(|field| name.split('.').next() == Some(field.json_name()))
-            {
-                return Err(ValidationError::field(
-                    &name,
-                    "must be in the body, not in the query string",
-                ));
-            }
-
-            set(&mut root, &self.message, &name, &value)?;
-        }
-
-        let parameter = self.parameter.as_ref().map(|super::Parameter { field, .. }| {
-            decode(field, &path.parameter).map(|value| (field.as_str(), value))
-        });
-        match (&path.namespace, parameter.transpose()?) {
+            None => None,
+        };
+        match (&path.namespace, parameter) {
             (Some(name), parameter) => self.confine(&mut root, name, parameter)?,
             (None, Some((field, value))) => set(&mut root, &self.message, field, &value)?,
             (None, None) => {}
@@ -70,6 +50,31 @@ impl Route {
         let mut first = DynamicMessage::new(self.call.input());
         first.set_field_by_name(START, Value::Message(message));
         Ok(first)
+    }
+
+    /// Sets the fields that a percent-encoded query string names.
+    fn add_query(&self, root: &mut Node, query: &str) -> Result<(), ValidationError> {
+        let query = query.replace('+', " ");
+        for (index, pair) in query.split('&').filter(|pair| !pair.is_empty()).enumerate() {
+            let (encoded_name, encoded_value) = pair.split_once('=').unwrap_or((pair, ""));
+            let name = decode(encoded_name, encoded_name)?;
+            let value = decode(encoded_name, encoded_value)?;
+
+            if index == PARAMETERS_MAX {
+                let problem = "the query string has too many parameters";
+                return Err(ValidationError::field(&name, problem));
+            }
+            if let Some(body) = self.body_field()
+                && name.split('.').next() == Some(body.json_name())
+            {
+                let problem = "must be in the body, not in the query string";
+                return Err(ValidationError::field(&name, problem));
+            }
+
+            set(root, &self.message, &name, &value)?;
+        }
+
+        Ok(())
     }
 
     /// Applies the prefix `/v1/namespaces/NAME` to a request, and sets the path's parameter.
@@ -233,9 +238,12 @@ fn decode(field: &str, encoded: &str) -> Result<String, ValidationError> {
 }
 
 fn violations(problems: Vec<Problem>) -> ValidationError {
-    let violation = |Problem { position, field, text }| Violation {
+    ValidationError { violations: problems.into_iter().map(violation).collect() }
+}
+
+fn violation(Problem { position, field, text }: Problem) -> Violation {
+    Violation {
         field: if field.is_empty() { "body".into() } else { field },
         problem: if position.line == 0 { text } else { format!("{text} (line {})", position.line) },
-    };
-    ValidationError { violations: problems.into_iter().map(violation).collect() }
+    }
 }

@@ -50,13 +50,14 @@ fn comment_at(file: &FileDescriptor, path: &[i32]) -> String {
 
 /// Spells the fields that a comment mentions as JSON does: `pageToken` for `page_token`.
 pub(super) fn with_json_names(text: &str) -> String {
-    let json_name = |code: &str| {
+    // Every second part is between backticks.
+    let mut parts: Vec<String> = text.split('`').map(String::from).collect();
+    for code in parts.iter_mut().skip(1).step_by(2) {
         let field = POOL.all_messages().find_map(|message| message.get_field_by_name(code));
-        field.map_or_else(|| code.to_owned(), |field| field.json_name().to_owned())
-    };
-    let parts = text
-        .split('`')
-        .enumerate()
-        .map(|(i, part)| if i % 2 == 1 { json_name(part) } else { part.into() });
-    parts.collect::<Vec<_>>().join("`")
+        if let Some(field) = field {
+            *code = field.json_name().to_owned();
+        }
+    }
+
+    parts.join("`")
 }

@@ -156,15 +156,12 @@ fn query_parameter(name: &str, field: &FieldDescriptor, schemas: &mut Schemas) -
 }
 
 fn request_body(route: &Route, schemas: &mut Schemas) -> Option<Value> {
-    let required = |field: &FieldDescriptor, content| json!({ "required": true, "description": field.comment(), "content": content });
     match &route.input {
         Input::Query | Input::WebSocket => None,
         Input::Fields => {
-            let is_in_path = |field: &FieldDescriptor| {
-                route.parameter.iter().any(|parameter| parameter.field == field.json_name())
-            };
+            let in_path = route.parameter.as_ref().map(|parameter| parameter.field.as_str());
             let fields: Vec<_> =
-                route.message.fields().filter(|field| !is_in_path(field)).collect();
+                route.message.fields().filter(|field| Some(field.json_name()) != in_path).collect();
             Some(json!({
                 "required": fields.iter().any(is_required),
                 "content": { JSON: { "schema": schemas.of_fields(&fields) } },
@@ -172,15 +169,19 @@ fn request_body(route: &Route, schemas: &mut Schemas) -> Option<Value> {
         }
         Input::Message(field) => {
             let media = json!({ "schema": schemas.of_field(field) });
-            Some(required(field, json!({ JSON: media, "application/yaml": media })))
+            Some(required_body(field, json!({ JSON: media, "application/yaml": media })))
         }
         Input::Text(field) => {
-            Some(required(field, json!({ "text/plain": { "schema": { "type": "string" } } })))
+            Some(required_body(field, json!({ "text/plain": { "schema": { "type": "string" } } })))
         }
         Input::Upload(field) => {
             Some(json!({ "description": field.comment(), "content": { BYTES: {} } }))
         }
     }
+}
+
+fn required_body(field: &FieldDescriptor, content: Value) -> Value {
+    json!({ "required": true, "description": field.comment(), "content": content })
 }
 
 fn response(route: &Route, schemas: &mut Schemas) -> Value {

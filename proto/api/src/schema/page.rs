@@ -82,23 +82,25 @@ fn route(route: &Route) -> String {
 /// Lists the messages and enums by name, without the requests that are shown with their calls.
 fn types() -> String {
     let calls = descriptor::calls(&POOL);
-    let is_shown = |of: &MessageDescriptor| {
-        calls.iter().any(|call| call.input() == *of && !call.is_client_streaming())
-    };
-    let has_section = |of: &MessageDescriptor| {
-        !is_shown(of) && !of.is_map_entry() && of.full_name() != STRING_LIST
-    };
-    let messages =
-        POOL.all_messages().filter(|of| of.package_name() == "dray.v1" && has_section(of));
-    let messages =
-        messages.map(|of| (of.name().to_owned(), format!("{}\n{}", of.comment(), fields(&of))));
 
-    let enums = POOL.all_enums().filter(|of| of.package_name() == "dray.v1");
-    let sections: BTreeMap<_, _> =
-        messages.chain(enums.map(|of| (of.name().to_owned(), describe_enum(&of) + "\n"))).collect();
-    sections
-        .iter()
-        .fold("\n## Types\n".into(), |page, (name, text)| format!("{page}\n### {name}\n\n{text}"))
+    let mut sections = BTreeMap::new();
+    for of in POOL.all_messages().filter(|of| of.package_name() == "dray.v1") {
+        let is_shown_with_call =
+            calls.iter().any(|call| call.input() == of && !call.is_client_streaming());
+        if !is_shown_with_call && !of.is_map_entry() && of.full_name() != STRING_LIST {
+            sections.insert(of.name().to_owned(), format!("{}\n{}", of.comment(), fields(&of)));
+        }
+    }
+
+    for of in POOL.all_enums().filter(|of| of.package_name() == "dray.v1") {
+        sections.insert(of.name().to_owned(), describe_enum(&of) + "\n");
+    }
+
+    let mut page = String::from("\n## Types\n");
+    for (name, text) in sections {
+        page += &format!("\n### {name}\n\n{text}");
+    }
+    page
 }
 
 fn fields(of: &MessageDescriptor) -> String {
@@ -146,15 +148,11 @@ fn type_name(kind: &Kind) -> String {
 }
 
 fn reasons() -> String {
-    let row = |reason: &Reason| {
-        format!(
-            "| `{}` | `{:?}` | {} |\n",
-            reason.name(),
-            reason.code(),
-            with_json_names(reason.meaning())
-        )
-    };
-    let rows: String = Reason::ALL.iter().map(row).collect();
+    let mut rows = String::new();
+    for reason in Reason::ALL.iter() {
+        let meaning = with_json_names(reason.meaning());
+        rows += &format!("| `{}` | `{:?}` | {meaning} |\n", reason.name(), reason.code());
+    }
     format!(
         "\n## Error reasons\n\nA reason's name, code and meaning never change. \
          [Errors](api.md#errors) has the HTTP status of each code.\n\n\

@@ -37,14 +37,15 @@ pub(super) fn manifest_schema() -> Value {
     let names: Vec<&str> =
         kinds.iter().filter_map(Kind::as_message).map(MessageDescriptor::name).collect();
     let mut schemas = Schemas::new(Spelling::Accepted);
-    let case = |(kind, name): (&Kind, &&str)| {
+    let mut cases = Vec::new();
+    for (kind, name) in kinds.iter().zip(&names) {
+        let pattern = in_any_case(&[name]);
         let is_kind = json!({
             "required": ["kind"],
-            "properties": { "kind": { "pattern": in_any_case(&[name]) } },
+            "properties": { "kind": { "pattern": pattern } },
         });
-        json!({ "if": is_kind, "then": schemas.of_kind(kind) })
-    };
-    let cases: Vec<Value> = kinds.iter().zip(&names).map(case).collect();
+        cases.push(json!({ "if": is_kind, "then": schemas.of_kind(kind) }));
+    }
 
     json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
@@ -245,10 +246,15 @@ fn conflicts(oneof: &OneofDescriptor) -> Vec<Value> {
 /// Returns a pattern that matches the words in any letter case. JSON Schema's patterns have no flag
 /// for that.
 fn in_any_case(words: &[&str]) -> String {
-    let letter = |c: char| match c {
-        'a'..='z' | 'A'..='Z' => format!("[{}{}]", c.to_ascii_lowercase(), c.to_ascii_uppercase()),
-        _ => c.into(),
-    };
-    let words: Vec<String> = words.iter().map(|word| word.chars().map(letter).collect()).collect();
+    let words: Vec<String> =
+        words.iter().map(|word| word.chars().map(either_case).collect()).collect();
     format!("^({})$", words.join("|"))
+}
+
+fn either_case(c: char) -> String {
+    if c.is_ascii_alphabetic() {
+        format!("[{}{}]", c.to_ascii_lowercase(), c.to_ascii_uppercase())
+    } else {
+        c.into()
+    }
 }

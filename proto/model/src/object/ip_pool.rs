@@ -54,20 +54,13 @@ impl IpPoolSpec {
         let problem = format!("{network} has host bits: write {}", network.trunc());
         found.check(network == network.trunc(), "network", problem);
 
-        let size = |range: &AddressRange| {
-            u64::from(u32::from(range.last).saturating_sub(range.first.into())) + 1
-        };
-        let count: u64 = self.addresses.iter().map(size).sum();
+        let count: u64 = self.addresses.iter().map(|range| range.size()).sum();
         if !(1..=ADDRESSES_MAX).contains(&count) {
             return found
                 .add("addresses", format!("has {count} addresses: use 1 to {ADDRESSES_MAX}"));
         }
 
-        let is_unusable = |address: &Ipv4Addr| {
-            let is_special = address.is_loopback() || !(1..224).contains(&address.octets()[0]);
-            is_special || [network.network(), network.broadcast()].contains(address)
-        };
-        if let Some(address) = self.hosts().find(is_unusable) {
+        if let Some(address) = self.hosts().find(|address| !is_host_address(*address, network)) {
             found.add("addresses", format!("{address} can't be a host's address; leave it out"));
         }
 
@@ -88,7 +81,19 @@ impl IpPoolSpec {
     }
 }
 
+fn is_host_address(address: Ipv4Addr, network: Ipv4Net) -> bool {
+    let is_unicast = (1..224).contains(&address.octets()[0]);
+    is_unicast
+        && !address.is_loopback()
+        && address != network.network()
+        && address != network.broadcast()
+}
+
 impl AddressRange {
+    fn size(self) -> u64 {
+        u64::from(u32::from(self.last).saturating_sub(self.first.into())) + 1
+    }
+
     fn overlaps(self, other: AddressRange) -> bool {
         self.first <= other.last && other.first <= self.last
     }
@@ -103,21 +108,21 @@ impl From<Ipv4Net> for AddressRange {
 impl FromStr for AddressRange {
     type Err = String;
     fn from_str(text: &str) -> Result<AddressRange, String> {
-        let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let ends = first
-            .trim()
-            .parse()
-            .ok()
-            .zip(last.trim().parse().ok())
-            .filter(|(first, last)| first <= last);
-        let range = ends.map(|(first, last)| AddressRange { first, last });
+        if let Ok(network) = text.parse::<Ipv4Net>() {
+            return Ok(network.into());
+        }
 
-        range.or_else(|| text.parse::<Ipv4Net>().ok().map(Into::into)).ok_or_else(|| {
-            format!(
-                "invalid addresses {text:?}: use 192.0.2.50, 192.0.2.50-192.0.2.59 or \
-                 192.0.2.64/28"
-            )
-        })
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        if let Ok(first) = first.trim().parse::<Ipv4Addr>()
+            && let Ok(last) = last.trim().parse::<Ipv4Addr>()
+            && first <= last
+        {
+            return Ok(AddressRange { first, last });
+        }
+
+        Err(format!(
+            "invalid addresses {text:?}: use 192.0.2.50, 192.0.2.50-192.0.2.59 or 192.0.2.64/28"
+        ))
     }
 }
 

@@ -58,58 +58,53 @@ fn check_probe(found: &mut Violations<'_>, probe: &Probe) {
 }
 
 fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
-    let mut check_port =
-        |field, port: u16| found.check(port > 0, field, "must be between 1 and 65535");
-    let is_word =
-        |text: &str| text.len() <= TEXT_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
     match check {
         ProbeCheck::Http { port, path, scheme: _, headers } => {
-            check_port("http.port", *port);
+            check_port(found, "http.port", *port);
             check_headers(found, "http.headers", headers);
+
+            let is_path = path.starts_with('/') && is_word(path) && !path.contains('#');
             let problem = format_args!(
                 "invalid path {path:?}: must start with / and contain no spaces, such as /healthz"
             );
-
-            found.check(
-                path.starts_with('/') && is_word(path) && !path.contains('#'),
-                "http.path",
-                problem,
-            );
+            found.check(is_path, "http.path", problem);
         }
-        ProbeCheck::Tcp { port } => check_port("tcp.port", *port),
-        ProbeCheck::Exec { command } => {
-            match command.first().map(String::as_str) {
-                None | Some("") => found.add("exec.command", "must not be empty"),
-                Some("CMD" | "CMD-SHELL") => found.add(
-                    "exec.command",
-                    "must start with the program: remove CMD, or use [sh, -c, '...'] instead of \
-                     CMD-SHELL",
-                ),
-                Some(program) if program.contains(' ') && !program.contains('/') => found.add(
-                    "exec.command",
-                    format!(
-                        "{program:?} is not a program: write one item per argument, or use [sh, \
-                         -c, '...']"
-                    ),
-                ),
-                Some(_) => {}
-            }
-
-            found.check(
-                command.iter().all(|arg| !arg.contains('\0')),
-                "exec.command",
-                "contains a NUL byte",
-            );
-        }
+        ProbeCheck::Tcp { port } => check_port(found, "tcp.port", *port),
+        ProbeCheck::Exec { command } => check_command(found, "exec.command", command),
         ProbeCheck::Grpc { port, service } => {
-            check_port("grpc.port", *port);
-            found.check(
-                is_word(service),
-                "grpc.service",
-                format_args!("invalid gRPC service name {service:?}"),
-            );
+            check_port(found, "grpc.port", *port);
+
+            let problem = format_args!("invalid gRPC service name {service:?}");
+            found.check(is_word(service), "grpc.service", problem);
         }
     }
+}
+
+fn check_port(found: &mut Violations<'_>, field: &str, port: u16) {
+    found.check(port > 0, field, "must be between 1 and 65535");
+}
+
+fn check_command(found: &mut Violations<'_>, field: &str, command: &[String]) {
+    match command.first().map(String::as_str) {
+        None | Some("") => found.add(field, "must not be empty"),
+        Some("CMD" | "CMD-SHELL") => found.add(
+            field,
+            "must start with the program: remove CMD, or use [sh, -c, '...'] instead of CMD-SHELL",
+        ),
+        Some(program) if program.contains(' ') && !program.contains('/') => found.add(
+            field,
+            format!(
+                "{program:?} is not a program: write one item per argument, or use [sh, -c, '...']"
+            ),
+        ),
+        Some(_) => {}
+    }
+
+    found.check(command.iter().all(|arg| !arg.contains('\0')), field, "contains a NUL byte");
+}
+
+fn is_word(text: &str) -> bool {
+    text.len() <= TEXT_MAX && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// Validates HTTP headers: names must be tokens, and values must have no control characters (RFC

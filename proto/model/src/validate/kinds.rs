@@ -23,7 +23,7 @@ pub(super) fn check_kind(found: &mut Violations<'_>, spec: &WorkloadSpec) {
     found.check(spec.cron.is_none() || is_cron, "cron", "is only allowed for `type: cron`");
     let problem = "is required for `type: cron`: for example, `cron: { schedule: \"30 3 * * *\" }`";
     found.check(spec.cron.is_some() || !is_cron, "cron", problem);
-    if let Some(job) = spec.job.as_ref().filter(|_| is_job) {
+    if is_job && let Some(job) = &spec.job {
         check_job(found, job, spec.replicas);
     }
 

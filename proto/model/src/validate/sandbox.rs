@@ -137,33 +137,30 @@ fn check_tmpfs(found: &mut Violations<'_>, container: &Container) {
 }
 
 fn check_capabilities(found: &mut Violations<'_>, security: &SecurityContext) {
-    let refusal = |name: &str| {
-        FORBIDDEN_CAPABILITIES
-            .iter()
-            .find(|(names, _)| contains_capability(names, name))
-            .map(|(_, why)| why)
-    };
-
-    let unknown = |name: &str| {
-        format!("unknown capability {name:?}: use a name from capabilities(7), such as NET_RAW")
-    };
     for (i, name) in security.capabilities.add.iter().enumerate() {
-        let problem = refusal(name).map_or_else(
-            || unknown(name),
-            |why| format!("capability {name} is not allowed: {why}"),
-        );
-
-        found.check(
-            contains_capability(ALLOWED_CAPABILITIES, name),
-            format_args!("add[{i}]"),
-            problem,
-        );
+        let problem = match why_forbidden(name) {
+            Some(why) => format!("capability {name} is not allowed: {why}"),
+            None => unknown_capability(name),
+        };
+        let is_allowed = contains_capability(ALLOWED_CAPABILITIES, name);
+        found.check(is_allowed, format_args!("add[{i}]"), problem);
     }
 
     for (i, name) in security.capabilities.drop.iter().enumerate() {
-        let is_known = contains_capability(ALLOWED_CAPABILITIES, name) || refusal(name).is_some();
-        found.check(is_known, format_args!("drop[{i}]"), unknown(name));
+        let is_known =
+            contains_capability(ALLOWED_CAPABILITIES, name) || why_forbidden(name).is_some();
+        found.check(is_known, format_args!("drop[{i}]"), unknown_capability(name));
     }
+}
+
+fn why_forbidden(name: &str) -> Option<&'static str> {
+    let (_, why) =
+        FORBIDDEN_CAPABILITIES.into_iter().find(|(names, _)| contains_capability(names, name))?;
+    Some(why)
+}
+
+fn unknown_capability(name: &str) -> String {
+    format!("unknown capability {name:?}: use a name from capabilities(7), such as NET_RAW")
 }
 
 /// Whether a space-separated list contains a capability. Accepts `NET_RAW`, `CAP_NET_RAW` and
