@@ -61,17 +61,19 @@ impl Api {
         pulled_for: Option<String>,
     ) -> Result<ResponseStream<wire::ImageEvent>, Status> {
         let reference = normalized(&request.name);
-        let known = self
-            .read(|state| self.find::<wire::Image>(state, &state.image(&reference)?.reference))
-            .await?;
         // A reference by digest is immutable, so it needs no second pull.
-        if let Some(image) = known.filter(|_| request.if_missing || reference.contains('@')) {
-            return Ok(Box::pin(stream::iter([Ok(done(image))])));
+        let only_if_missing = request.if_missing || reference.contains('@');
+        if only_if_missing && let Some(response) = self.already_pulled(&reference).await? {
+            return Ok(response);
         }
 
         let mut turn = None;
         if let Some(namespace) = &pulled_for {
             turn = Some(self.pull_turns.take(namespace).await);
+            // An earlier turn may have pulled the same image, and used up the namespace's room.
+            if only_if_missing && let Some(response) = self.already_pulled(&reference).await? {
+                return Ok(response);
+            }
             check_artifact_room(&self.snapshot().await?, namespace).map_err(refusal_status)?;
         }
 
@@ -96,10 +98,7 @@ impl Api {
             peers: Vec::new(),
             suggest_tags: !is_tenant,
         };
-        let peers_of_each = |state: &State| -> BTreeMap<_, _> {
-            agents.iter().map(|(node, _)| (node.clone(), peers(state, node, &reference))).collect()
-        };
-        let peers = self.read(peers_of_each).await?;
+        let peers = self.read(|state| peers_by_node(state, &agents, &reference)).await?;
         let progress = failover::progress(agents, move |node, mut agent| {
             let pull = internal::NodePullRequest {
                 peers: peers.get(node).cloned().unwrap_or_default(),
@@ -112,6 +111,19 @@ impl Api {
             let _ends_with_the_stream = &turn;
             api.clone().announce_if_done(node, reference.clone(), event, pulled_for.clone())
         })))
+    }
+
+    /// Returns the whole response to a pull, if the cluster has the image.
+    async fn already_pulled(
+        &self,
+        reference: &str,
+    ) -> Result<Option<ResponseStream<wire::ImageEvent>>, Status> {
+        let known = self
+            .read(|state| self.find::<wire::Image>(state, &state.image(reference)?.reference))
+            .await?;
+        let Some(image) = known else { return Ok(None) };
+
+        Ok(Some(Box::pin(stream::iter([Ok(done(image))]))))
     }
 
     /// Pulls a container's image if its pull policy says so. Returns a warning if that has to wait
@@ -193,11 +205,11 @@ impl Api {
         let wire::SearchImagesRequest { term, tags } = request;
         let repository =
             Some(self.repository(if tags { repository(&term) } else { split_host(&term) }).await?);
-        let search = |mut agent: Client| {
+        failover::first_response(self.candidates("").await?, |mut agent: Client| {
             let order = internal::NodeSearchRequest { repository: repository.clone(), tags };
             async move { agent.search(order).await }
-        };
-        failover::first_response(self.candidates("").await?, search).await
+        })
+        .await
     }
 
     /// Has a node validate a registry's settings, and log in if they include a password.
@@ -205,11 +217,11 @@ impl Api {
         &self,
         settings: wire::RegistrySettings,
     ) -> RpcResult<wire::LoginRegistryResponse> {
-        let check = |mut agent: Client| {
+        failover::first_response(self.candidates("").await?, |mut agent: Client| {
             let settings = settings.clone();
             async move { agent.check(settings).await }
-        };
-        failover::first_response(self.candidates("").await?, check).await
+        })
+        .await
     }
 
     /// Returns a callback that lets the scheduler pull container images like
@@ -274,12 +286,24 @@ fn check_public(host: &str) -> Result<(), Status> {
 }
 
 fn candidate_nodes<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>, Status> {
-    if name.is_empty() {
-        let reason = if state.nodes().is_empty() { Reason::NoNodes } else { Reason::NoReadyNode };
-        let none = || reason.status("no node is ready to contact the registry; start a node agent");
-        return Some(receivers(state)).filter(|ready| !ready.is_empty()).ok_or_else(none);
+    if !name.is_empty() {
+        return Ok(vec![state.require_node(&parse_field(name, "node")?).map_err(refusal_status)?]);
     }
-    Ok(vec![state.require_node(&parse_field(name, "node")?).map_err(refusal_status)?])
+
+    let ready = receivers(state);
+    if ready.is_empty() {
+        let reason = if state.nodes().is_empty() { Reason::NoNodes } else { Reason::NoReadyNode };
+        return Err(reason.status("no node is ready to contact the registry; start a node agent"));
+    }
+    Ok(ready)
+}
+
+fn peers_by_node(
+    state: &State,
+    agents: &[ImageAgent],
+    reference: &str,
+) -> BTreeMap<NodeName, Vec<String>> {
+    agents.iter().map(|(node, _)| (node.clone(), peers(state, node, reference))).collect()
 }
 
 /// Returns the addresses of a few nodes from which the node `puller` may fetch image layers:

@@ -205,11 +205,18 @@ fn concurrent_pulls_are_counted_unpacked(
         ));
     }
 
+    // Each image fills the namespace. A second request for the first one needs no room.
     let results = std::thread::scope(|scope| {
-        let other = scope.spawn(|| tenant.apply(&manifests[0]));
-        [tenant.apply(&manifests[1]), other.join().expect("applying doesn't panic")]
+        let manifests = &manifests;
+        [0, 0, 1, 1]
+            .map(|image| scope.spawn(move || tenant.apply(&manifests[image])))
+            .map(|applying| applying.join().expect("applying doesn't panic"))
     });
-    ensure!(results[0].is_ok() != results[1].is_ok(), "{results:?}");
+    let succeeded = results.each_ref().map(Result::is_ok);
+    ensure!(
+        matches!(succeeded, [true, true, false, false] | [false, false, true, true]),
+        "{results:?}"
+    );
     ensure!(format!("{results:?}").contains("maxArtifactSize: 70Mi"), "{results:?}");
     Ok(())
 }
