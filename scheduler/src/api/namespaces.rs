@@ -56,6 +56,14 @@ impl Kind for wire::Namespace {
     }
 
     fn affected(state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
+        // The state no longer says which namespace a removed image has counted against.
+        if changes.iter().any(|change| is_image_removal(state, change)) {
+            let namespaces = state.objects().iter().filter(|(_, object)| Self::is_shown(object));
+            let mut keys: BTreeSet<String> = namespaces.map(|(key, _)| key.clone()).collect();
+            keys.extend(super::objects::changed(ObjectSpec::NAMESPACE, changes));
+            return keys;
+        }
+
         let touched = changes.iter().filter_map(|change| match change {
             Change::Object(key) => key.strip_prefix("namespace/"),
             Change::Workload(name) => Some(name.namespace()),
@@ -92,5 +100,25 @@ impl Kind for wire::Namespace {
                     .unwrap_or_default(),
             }),
         }
+    }
+}
+
+fn is_image_removal(state: &State, change: &Change) -> bool {
+    matches!(change, Change::Image(reference) if !state.images().contains_key(reference))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_of_an_image_affects_the_existing_and_the_deleted_namespaces() {
+        let state = State::new("10.88.0.0/16".parse().unwrap());
+        let image = Change::Image("app:1".into());
+        let namespace = Change::Object("namespace/deleted".into());
+
+        let affected = wire::Namespace::affected(&state, &[&image, &namespace].into());
+
+        assert_eq!(Vec::from_iter(affected), ["namespace/default", "namespace/deleted"]);
     }
 }
