@@ -222,11 +222,7 @@ impl Connection {
     /// certificate directory, else from the local cluster's `admin_dir`.
     fn servers(&self, admin_dir: Option<PathBuf>) -> Result<Endpoints, EndpointsError> {
         let dir = self.cert_dir.clone().or(admin_dir);
-        let file = |flag: &Option<PathBuf>, name: &str| {
-            flag.clone()
-                .or_else(|| Some(dir.as_ref()?.join(name)))
-                .ok_or(EndpointsError::NoCertificates)
-        };
+        let file = |flag: &Option<PathBuf>, name: &str| certificate_file(flag, &dir, name);
 
         let certificates = match (&self.token, &self.saved_ca) {
             (Some(_), Some(text)) if self.ca.is_none() && self.cert_dir.is_none() => {
@@ -241,6 +237,18 @@ impl Connection {
         };
 
         Ok(Endpoints::Servers { servers: self.server.clone(), certificates })
+    }
+}
+
+fn certificate_file(
+    flag: &Option<PathBuf>,
+    dir: &Option<PathBuf>,
+    name: &str,
+) -> Result<PathBuf, EndpointsError> {
+    match (flag, dir) {
+        (Some(path), _) => Ok(path.clone()),
+        (None, Some(dir)) => Ok(dir.join(name)),
+        (None, None) => Err(EndpointsError::NoCertificates),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use dray_host::file::replace_file;
@@ -55,29 +55,30 @@ pub(crate) fn resolve_with(
     variable: &dyn Fn(&str) -> Option<String>,
     load: impl FnOnce() -> Result<ClientConfig>,
 ) -> Result<Connection> {
-    if flags.context.is_none() && !flags.has_address() {
-        flags.socket = variable("DRAY_SOCKET").map(PathBuf::from);
-        let servers = variable("DRAY_SERVER").filter(|_| flags.socket.is_none());
-        flags.server =
-            servers.iter().flat_map(|list| list.split(',')).map(|one| one.trim().into()).collect();
+    // A context that is named on the command line overrides the environment.
+    let prefers_context = flags.context.is_some();
+
+    if !prefers_context && !flags.has_address() {
+        if let Some(socket) = variable("DRAY_SOCKET") {
+            flags.socket = Some(socket.into());
+        } else if let Some(servers) = variable("DRAY_SERVER") {
+            flags.server = servers.split(',').map(|server| server.trim().into()).collect();
+        }
     }
 
-    let name =
-        flags.context.clone().or_else(|| variable("DRAY_CONTEXT").filter(|_| !flags.has_address()));
-    let context = if name.is_none() && (flags.has_address() || variable("DRAY_LOCAL_DIR").is_some())
-    {
-        ClusterContext::default()
-    } else {
-        let config = load()?;
-        config.get(name.as_deref().unwrap_or(config.current()))?
-    };
-    let saved_dir = context.cert_dir.filter(|_| flags.socket.is_none());
+    let context = selected_context(&flags, variable, load)?;
+    let saved_dir = if flags.socket.is_none() { context.cert_dir } else { None };
 
     // Certificates on the command line may be for another cluster than the token. `--cert-dir` may
     // have only the CA's.
-    let saved = context.token.filter(|_| flags.cert.is_none() && flags.cert_dir.is_none());
-    let env = variable("DRAY_TOKEN").map(Token).filter(|_| flags.cert.is_none());
-    flags.token = if flags.context.is_some() { saved } else { env.or(saved) };
+    let saved_token = if flags.cert_dir.is_none() { context.token } else { None };
+    flags.token = if flags.cert.is_some() {
+        None
+    } else if prefers_context {
+        saved_token
+    } else {
+        variable("DRAY_TOKEN").map(Token).or(saved_token)
+    };
     flags.saved_ca = context.ca;
 
     if !flags.has_address() {
@@ -85,20 +86,41 @@ pub(crate) fn resolve_with(
         flags.socket = context.socket;
     }
 
-    let uses_tls = flags.socket.is_none() && !flags.server.is_empty();
-    let env_dir = variable("DRAY_CERT_DIR")
-        .filter(|_| uses_tls && flags.saved_ca.is_none())
-        .map(PathBuf::from);
-    let cert_dir =
-        if flags.context.is_some() { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
+    let needs_dir = flags.socket.is_none() && !flags.server.is_empty() && flags.saved_ca.is_none();
+    let env_dir = if needs_dir { variable("DRAY_CERT_DIR").map(PathBuf::from) } else { None };
+    let cert_dir = if prefers_context { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
     flags.cert_dir = flags.cert_dir.or(cert_dir);
 
     let saved = context.namespace;
     let env = variable("DRAY_NAMESPACE");
-    let namespace = if flags.context.is_some() { saved.or(env) } else { env.or(saved) };
+    let namespace = if prefers_context { saved.or(env) } else { env.or(saved) };
     flags.default_namespace = namespace.as_deref().map(parse_namespace).transpose()?;
 
     Ok(flags)
+}
+
+/// Returns the context that applies. It is empty if a cluster has been specified otherwise.
+fn selected_context(
+    flags: &Connection,
+    variable: &dyn Fn(&str) -> Option<String>,
+    load: impl FnOnce() -> Result<ClientConfig>,
+) -> Result<ClusterContext> {
+    if let Some(name) = &flags.context {
+        return load()?.get(name);
+    }
+    if flags.has_address() {
+        return Ok(ClusterContext::default());
+    }
+
+    if let Some(name) = variable("DRAY_CONTEXT") {
+        return load()?.get(&name);
+    }
+    if variable("DRAY_LOCAL_DIR").is_some() {
+        return Ok(ClusterContext::default());
+    }
+
+    let config = load()?;
+    config.get(config.current())
 }
 
 impl ClusterContext {
@@ -135,15 +157,16 @@ impl ClientConfig {
 
     /// Writes the `clusterctl` configuration file atomically, for its owner only.
     pub(crate) fn save(&self) -> Result<()> {
-        let path = std::path::absolute(
-            path().context("cannot locate the configuration file; set HOME or DRAY_CONFIG")?,
-        )?;
-        let save = || {
-            std::fs::create_dir_all(path.parent().context("not a file")?)?;
-            replace_file(&path, yaml(self)?.as_bytes())?;
-            anyhow::Ok(())
-        };
-        save().with_context(|| format!("failed to write {}", path.display()))
+        let path =
+            path().context("cannot locate the configuration file; set HOME or DRAY_CONFIG")?;
+        let path = std::path::absolute(path)?;
+        self.write(&path).with_context(|| format!("failed to write {}", path.display()))
+    }
+
+    fn write(&self, path: &Path) -> Result<()> {
+        std::fs::create_dir_all(path.parent().context("not a file")?)?;
+        replace_file(path, yaml(self)?.as_bytes())?;
+        Ok(())
     }
 
     pub(crate) fn current(&self) -> &str {
@@ -169,11 +192,15 @@ pub(crate) fn key_path(cluster_id: &str) -> Result<PathBuf> {
 }
 
 fn path() -> Option<PathBuf> {
-    let config_home =
-        || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
-    variable("DRAY_CONFIG")
-        .or_else(|| Some(config_home()? + "/dray/config.yaml"))
-        .map(PathBuf::from)
+    if let Some(path) = variable("DRAY_CONFIG") {
+        return Some(path.into());
+    }
+
+    let config_home = match variable("XDG_CONFIG_HOME") {
+        Some(dir) => dir,
+        None => variable("HOME")? + "/.config",
+    };
+    Some(PathBuf::from(config_home + "/dray/config.yaml"))
 }
 
 #[cfg(test)]

@@ -244,10 +244,14 @@ async fn show(
     }
 
     out.objects(&objects, style, target.names.len() == 1)?;
-    if let Some(Object::Task(task)) = objects.iter().find(
-        |one| matches!(one, Object::Task(task) if task.node_silent && !task.message.is_empty()),
-    ) {
-        out.warning(&task.message);
+    for object in &objects {
+        if let Object::Task(task) = object
+            && task.node_silent
+            && !task.message.is_empty()
+        {
+            out.warning(&task.message);
+            break;
+        }
     }
 
     Ok(code)

@@ -111,17 +111,13 @@ impl Machine {
             bail!("unexpected output from {shell}");
         };
 
-        let parse = |text: &str, path| {
-            let table = (!text.is_empty()).then(|| text.parse::<Table>()).transpose();
-            table.with_context(|| format!("failed to parse {path} on {shell}"))
-        };
         let ssh_address =
             connection.split(' ').nth(2).and_then(|address| address.parse::<Ipv4Addr>().ok());
 
         Ok(Machine {
-            cluster: (!cluster.is_empty()).then(|| cluster.into()),
-            node: parse(node, AGENT_CONFIG)?,
-            scheduler: parse(scheduler, SCHEDULER_CONFIG)?,
+            cluster: if cluster.is_empty() { None } else { Some(cluster.into()) },
+            node: parse_config(node, AGENT_CONFIG, &shell)?,
+            scheduler: parse_config(scheduler, SCHEDULER_CONFIG, &shell)?,
             ssh_address: ssh_address.filter(|address| !address.is_loopback()),
             addresses: addresses.into(),
             has_systemd: !systemd.is_empty(),
@@ -233,11 +229,13 @@ impl Machine {
         let run_dir = quote(path_in(&self.node, "run_dir", AGENT_RUN_DIR))?;
         let output =
             self.shell.run_with_files(&format!("bash doctor.sh {run_dir}"), DOCTOR_FILES).await?;
-        let finding = |(topic, message): (&str, &str)| Finding {
-            topic: topic.into(),
-            message: message.trim().into(),
-        };
-        Ok(output.lines().filter_map(|line| line.split_once(':')).map(finding).collect())
+        let mut findings = Vec::new();
+        for line in output.lines() {
+            if let Some((topic, message)) = line.split_once(':') {
+                findings.push(Finding { topic: topic.into(), message: message.trim().into() });
+            }
+        }
+        Ok(findings)
     }
 
     /// Runs `clusterctl` as the machine's root user, and returns its output. Secrets belong in
@@ -290,6 +288,17 @@ impl Finding {
     pub(crate) fn is_problem(&self) -> bool {
         self.topic == "PROBLEM"
     }
+}
+
+/// Parses a daemon's configuration. The text is empty if the machine has none.
+fn parse_config(text: &str, path: &str, shell: &Shell) -> Result<Option<Table>> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+
+    let config =
+        text.parse::<Table>().with_context(|| format!("failed to parse {path} on {shell}"))?;
+    Ok(Some(config))
 }
 
 fn path_in<'a>(config: &'a Option<Table>, key: &str, default: &'a str) -> &'a str {

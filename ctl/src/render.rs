@@ -100,17 +100,15 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
     }
 
     if object.kind().namespacing() != Namespacing::None {
-        cells.splice(..0, style.scope.column().map(|_| object.namespace().to_owned()));
-        let spell = |item: &str| match item.split_once('/') {
-            Some((kind, name)) => format!("{kind}/{}", style.scope.spell(name)),
-            None => style.scope.spell(item),
-        };
+        if style.scope.column().is_some() {
+            cells.insert(0, object.namespace().to_owned());
+        }
 
         for (title, cell) in heading(object.kind(), style).into_iter().zip(&mut cells) {
             if title == "NAME" {
                 *cell = object.name_in(style.scope);
             } else if NAME_COLUMNS.contains(&title) && !cell.is_empty() {
-                *cell = cell.split(',').map(spell).collect::<Vec<_>>().join(",");
+                *cell = spell_names(cell, style.scope);
             }
         }
     }
@@ -125,6 +123,18 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
     }
 
     cells
+}
+
+/// Spells the full names in a cell of one of the [`NAME_COLUMNS`] relative to `scope`.
+fn spell_names(cell: &str, scope: Scope<'_>) -> String {
+    let mut items = Vec::new();
+    for item in cell.split(',') {
+        items.push(match item.split_once('/') {
+            Some((kind, name)) => format!("{kind}/{}", scope.spell(name)),
+            None => scope.spell(item),
+        });
+    }
+    items.join(",")
 }
 
 /// Renders `clusterctl describe` output: an API object, followed by one table per kind of related

@@ -46,31 +46,28 @@ pub(crate) async fn fetch_task_usage(
 
 /// Renders the `top tasks` table.
 pub(crate) fn task_table(tasks: &[MeasuredTask], scope: Scope<'_>) -> String {
-    let row = |task: &MeasuredTask| {
-        let usage = task.usage.unwrap_or_default();
-        let reserved = task.reserved.unwrap_or_default();
-        let limited = if usage.at_limit { " (at limit)" } else { "" };
-        let recommended = |requests: ResourceAmounts| {
-            format!("cpu: {}m, memory: {}Mi", requests.cpu_millis, requests.memory_bytes >> 20)
-        };
+    let rows = tasks.iter().map(|task| task_row(task, scope)).collect();
+    table::plain(&[scope.column().as_slice(), &TASK_COLUMNS].concat(), rows)
+}
 
-        let cells = vec![
-            task.node.clone(),
-            format!("{}{limited}", cpu_cores(usage.cpu_millis)),
-            cpu_cores(reserved.cpu_millis),
-            bytes(usage.working_set_bytes),
-            bytes(reserved.memory_bytes),
-            usage
-                .cpu_pressure_permille
-                .map_or("-".into(), |permille| format!("{}%", permille / 10)),
-            task.recommended.map_or("-".into(), recommended),
-        ];
+fn task_row(task: &MeasuredTask, scope: Scope<'_>) -> Vec<String> {
+    let usage = task.usage.unwrap_or_default();
+    let reserved = task.reserved.unwrap_or_default();
+    let limited = if usage.at_limit { " (at limit)" } else { "" };
 
-        [scope.cells(&task.task), cells].concat()
-    };
+    let mut cells = scope.cells(&task.task);
+    cells.extend([
+        task.node.clone(),
+        format!("{}{limited}", cpu_cores(usage.cpu_millis)),
+        cpu_cores(reserved.cpu_millis),
+        bytes(usage.working_set_bytes),
+        bytes(reserved.memory_bytes),
+        usage.cpu_pressure_permille.map_or("-".into(), |permille| format!("{}%", permille / 10)),
+        task.recommended.map_or("-".into(), format_requests),
+    ]);
+    cells
+}
 
-    table::plain(
-        &[scope.column().as_slice(), &TASK_COLUMNS].concat(),
-        tasks.iter().map(row).collect(),
-    )
+fn format_requests(requests: ResourceAmounts) -> String {
+    format!("cpu: {}m, memory: {}Mi", requests.cpu_millis, requests.memory_bytes >> 20)
 }

@@ -82,11 +82,12 @@ pub(crate) async fn run(
 
     // Every exit path from here drops `_raw`, which restores the terminal. In raw mode, lines need
     // an explicit carriage return.
-    let _raw = is_raw
-        .then(RawMode::enter)
-        .transpose()
-        .context("failed to put the terminal into raw mode")?;
-    let keys = is_raw.then(|| args.detach_keys.clone());
+    let _raw = if is_raw {
+        Some(RawMode::enter().context("failed to put the terminal into raw mode")?)
+    } else {
+        None
+    };
+    let keys = if is_raw { Some(args.detach_keys.clone()) } else { None };
 
     let no_input = if sends || args.no_stdin {
         ""

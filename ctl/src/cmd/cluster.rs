@@ -11,9 +11,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use dray_client::Client;
-use dray_proto::v1::BootstrapClusterRequest;
+use dray_client::{CallError, Client};
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
+use dray_proto::v1::{BootstrapClusterRequest, BootstrapClusterResponse};
 
 use super::style;
 use crate::cluster_status::{best_status, founder, statuses};
@@ -150,30 +150,30 @@ pub(crate) async fn run(
 /// or a retry must not create a second cluster.
 async fn bootstrap(force: bool, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let scheduler = founder(client).await?;
-    let ask = async |scheduler: &Client, validate_only| {
-        let request = BootstrapClusterRequest { force, validate_only };
-        scheduler
-            .call(async |channel| {
-                ClusterServiceClient::new(channel).bootstrap_cluster(request).await
-            })
-            .await
-    };
+    let check = BootstrapClusterRequest { force, validate_only: true };
 
     // The nodes of an earlier cluster may have contacted only the other schedulers so far.
-    if ask(&scheduler, true).await?.created {
+    if request_bootstrap(&scheduler, check).await?.created {
         for (other, _) in statuses(client).await {
-            ask(&other, true).await?;
+            request_bootstrap(&other, check).await?;
         }
     }
 
-    let done = ask(&scheduler, false).await?;
-    out.line(format!(
-        "cluster {} {}",
-        done.cluster_id,
-        if done.created { "created" } else { "already exists" }
-    ))?;
+    let request = BootstrapClusterRequest { force, validate_only: false };
+    let done = request_bootstrap(&scheduler, request).await?;
+    let outcome = if done.created { "created" } else { "already exists" };
+    out.line(format!("cluster {} {outcome}", done.cluster_id))?;
 
     Ok(ExitCode::SUCCESS)
+}
+
+async fn request_bootstrap(
+    scheduler: &Client,
+    request: BootstrapClusterRequest,
+) -> Result<BootstrapClusterResponse, CallError> {
+    scheduler
+        .call(async |channel| ClusterServiceClient::new(channel).bootstrap_cluster(request).await)
+        .await
 }
 
 async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {

@@ -151,13 +151,9 @@ fn from_flags(flags: &Connection) -> Result<ClusterContext> {
 }
 
 fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> {
-    let saved = config.contexts.iter().map(|(name, context)| {
-        let socket = context.socket.as_ref().map(|path| path.display().to_string());
-        let endpoint = socket.unwrap_or_else(|| context.servers.join(","));
-        let endpoint = if endpoint.is_empty() { THIS_MACHINE.into() } else { endpoint };
-        (name.as_str(), endpoint, context.namespace.clone().unwrap_or_default())
-    });
-    let mut all = std::iter::once((DEFAULT, THIS_MACHINE.to_owned(), String::new())).chain(saved);
+    let default = ClusterContext::default();
+    let mut all = vec![(DEFAULT, &default)];
+    all.extend(config.contexts.iter().map(|(name, context)| (name.as_str(), context)));
 
     match format {
         Format::Data(encoding) => {
@@ -171,15 +167,28 @@ fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> 
                 &json!({ "currentContext": config.current(), "contexts": contexts }),
             )?;
         }
-        Format::Name => all.try_for_each(|(name, ..)| out.line(name))?,
+        Format::Name => {
+            for (name, _) in all {
+                out.line(name)?;
+            }
+        }
         Format::Table | Format::Wide => {
-            let mark = |name| if name == config.current() { "*" } else { "" };
-            let rows = all.map(|(name, endpoint, namespace)| {
-                vec![mark(name).into(), name.into(), endpoint, namespace]
+            let rows = all.into_iter().map(|(name, context)| {
+                let mark = if name == config.current() { "*" } else { "" };
+                let namespace = context.namespace.clone().unwrap_or_default();
+                vec![mark.into(), name.into(), endpoint(context), namespace]
             });
             out.table(&["CURRENT", "NAME", "ENDPOINT", "NAMESPACE"], rows)?;
         }
     }
 
     Ok(())
+}
+
+fn endpoint(context: &ClusterContext) -> String {
+    let endpoint = match &context.socket {
+        Some(path) => path.display().to_string(),
+        None => context.servers.join(","),
+    };
+    if endpoint.is_empty() { THIS_MACHINE.into() } else { endpoint }
 }

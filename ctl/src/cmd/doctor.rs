@@ -34,12 +34,13 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
     match args.output {
         Format::Data(encoding) => out.data(encoding, &findings)?,
         Format::Table | Format::Wide | Format::Name => {
-            let row = |one: &Finding| {
-                [&one.topic, &one.message].map(|text| printable(text, "").to_string()).into()
-            };
             out.table(&["CHECK", "RESULT"], findings.iter().map(row))?;
         }
     }
 
     Ok(if findings.iter().any(Finding::is_problem) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+fn row(finding: &Finding) -> Vec<String> {
+    vec![printable(&finding.topic, "").to_string(), printable(&finding.message, "").to_string()]
 }

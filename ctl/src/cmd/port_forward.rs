@@ -53,14 +53,17 @@ struct PortMapping {
 impl FromStr for PortMapping {
     type Err = String;
     fn from_str(text: &str) -> Result<PortMapping, String> {
-        let port = |text: &str| match text.parse() {
-            Ok(0) | Err(_) => Err(format!(
-                "invalid port {text:?}: expected PORT or LOCAL:PORT, each from 1 to 65535"
-            )),
-            Ok(port) => Ok(port),
-        };
         let (local, remote) = text.split_once(':').unwrap_or((text, text));
-        Ok(PortMapping { local: port(local)?, remote: port(remote)? })
+        Ok(PortMapping { local: parse_port(local)?, remote: parse_port(remote)? })
+    }
+}
+
+fn parse_port(text: &str) -> Result<u16, String> {
+    match text.parse() {
+        Ok(0) | Err(_) => {
+            Err(format!("invalid port {text:?}: expected PORT or LOCAL:PORT, each from 1 to 65535"))
+        }
+        Ok(port) => Ok(port),
     }
 }
 
@@ -75,24 +78,18 @@ pub(crate) async fn run(
     check_target_exists(&client, &to).await?;
 
     let connections = LocalSet::new();
-    for pair in &args.ports {
-        let listener = TcpListener::bind((args.address, pair.local)).await;
-        let in_use = || {
-            let PortMapping { local, remote } = pair;
+    let address = args.address;
+    for &PortMapping { local, remote } in &args.ports {
+        let listener = TcpListener::bind((address, local)).await.with_context(|| {
+            let neighbor = local ^ 1;
             format!(
-                "failed to listen on port {local} of {}; try another local port, such as \
-                 {}:{remote}",
-                args.address,
-                local ^ 1
+                "failed to listen on port {local} of {address}; try another local port, such as \
+                 {neighbor}:{remote}"
             )
-        };
-        let listener = listener.with_context(in_use)?;
-        out.line(format!(
-            "Forwarding from {}:{} -> {to}:{}",
-            args.address, pair.local, pair.remote
-        ))?;
+        })?;
+        out.line(format!("Forwarding from {address}:{local} -> {to}:{remote}"))?;
 
-        connections.spawn_local(serve(listener, client.clone(), to.clone(), pair.remote));
+        connections.spawn_local(serve(listener, client.clone(), to.clone(), remote));
     }
 
     // Exiting the process closes all connections.

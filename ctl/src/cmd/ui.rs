@@ -82,9 +82,10 @@ pub(crate) async fn run(
     let (tokens, token) = watch::channel(new_token());
     // Whatever has used a fixed port before, such as a forwarded task, may have left a service
     // worker on its origin.
-    let host = args.port.map_or(address.to_string(), |_| {
-        format!("{:.12}.localhost:{}", new_token(), address.port())
-    });
+    let host = match args.port {
+        Some(_) => format!("{:.12}.localhost:{}", new_token(), address.port()),
+        None => address.to_string(),
+    };
     let link = || format!("http://{host}/ui/#token={}", *tokens.borrow());
     let mut terminated = signal(SignalKind::terminate())?;
     out.line(link())?;

@@ -69,18 +69,18 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
         }
     }
 
-    let judge = |first: &Task, now: Option<&Task>| match args.condition {
-        Condition::Exit => Ok(exit_code(first, now)?.map(Some)),
-        Condition::Ready => Ok(is_ready(first, now)?.then_some(None)),
-        Condition::Delete => Ok(now.is_none().then_some(None)),
-    };
+    let judge = |first: &Task, now: Option<&Task>| outcome(args.condition, first, now);
 
     let codes = with_timeout(client, "waiting for the condition", out, async |out| {
         wait_for_tasks(client, &tasks, judge, out).await
     })
     .await?;
     match args.output {
-        ReportFormat::Table => codes.iter().flatten().try_for_each(|code| out.line(code))?,
+        ReportFormat::Table => {
+            for code in codes.iter().flatten() {
+                out.line(code)?;
+            }
+        }
         ReportFormat::Json => {
             let items = tasks
                 .iter()
@@ -91,6 +91,16 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns `None` until the condition is met, and then the exit code, if the condition has one.
+fn outcome(condition: Condition, first: &Task, now: Option<&Task>) -> Result<Option<Option<i32>>> {
+    let is_met = match condition {
+        Condition::Exit => return Ok(exit_code(first, now)?.map(Some)),
+        Condition::Ready => is_ready(first, now)?,
+        Condition::Delete => now.is_none(),
+    };
+    Ok(if is_met { Some(None) } else { None })
 }
 
 /// Returns the container's exit code if it isn't running, or if it has exited since the initial

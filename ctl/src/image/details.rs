@@ -54,21 +54,14 @@ impl ImageDetails {
     /// Returns the container image's build history, newest first. Layers without a history entry
     /// are assumed to be the bottom (oldest) ones.
     pub(crate) fn history(&self) -> Vec<HistoryEntry> {
-        let step = |entry: &Value, layer: &Value| HistoryEntry {
-            layer: text(&layer["digest"]),
-            size_bytes: layer["size"].as_u64().unwrap_or_default(),
-            created_at: text(&entry["created"]),
-            created_by: text(&entry["created_by"]),
-        };
-
         let mut layers = items(&self.manifest["layers"]).iter().rev();
         let mut steps = Vec::new();
         for entry in items(&self.configuration["history"]).iter().rev() {
             let layer = if has_layer(entry) { layers.next() } else { None };
-            steps.push(step(entry, layer.unwrap_or(&Value::Null)));
+            steps.push(history_entry(entry, layer.unwrap_or(&Value::Null)));
         }
 
-        steps.extend(layers.map(|layer| step(&Value::Null, layer)));
+        steps.extend(layers.map(|layer| history_entry(&Value::Null, layer)));
         steps
     }
 
@@ -76,14 +69,6 @@ impl ImageDetails {
         let image = &self.image;
         let all = &self.configuration;
         let config = &self.configuration["config"];
-        let keys = |map: &Value| {
-            map.as_object()
-                .into_iter()
-                .flatten()
-                .map(|(key, _)| key.as_str())
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
 
         fields(&[
             ("Reference", image.name().into()),
@@ -104,6 +89,20 @@ impl ImageDetails {
             ("Labels", text(&config["Labels"])),
         ])
     }
+}
+
+fn history_entry(entry: &Value, layer: &Value) -> HistoryEntry {
+    HistoryEntry {
+        layer: text(&layer["digest"]),
+        size_bytes: layer["size"].as_u64().unwrap_or_default(),
+        created_at: text(&entry["created"]),
+        created_by: text(&entry["created_by"]),
+    }
+}
+
+fn keys(map: &Value) -> String {
+    let Some(map) = map.as_object() else { return String::new() };
+    map.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
 fn has_layer(step: &Value) -> bool {

@@ -46,15 +46,26 @@ fn in_entries(entries: tar::Entries<'_, impl Read>) -> io::Result<Vec<String>> {
 }
 
 fn in_document(document: &Value) -> Vec<String> {
-    let docker = items(document).flat_map(|image| items(&image["RepoTags"]));
-    let oci = items(&document["manifests"])
-        .flat_map(|image| NAME_ANNOTATIONS.map(|key| &image["annotations"][key]));
-    // An annotation without `:` or `/` is a bare tag, not an image name.
-    docker
-        .chain(oci.filter(|name| name.as_str().is_some_and(|name| name.contains([':', '/']))))
-        .filter_map(Value::as_str)
-        .map(str::to_owned)
-        .collect()
+    let mut names = Vec::new();
+
+    // Docker's `manifest.json`.
+    for image in items(document) {
+        names.extend(items(&image["RepoTags"]).filter_map(Value::as_str).map(str::to_owned));
+    }
+
+    // OCI's `index.json`.
+    for image in items(&document["manifests"]) {
+        for key in NAME_ANNOTATIONS {
+            // An annotation without `:` or `/` is a bare tag, not an image name.
+            if let Some(name) = image["annotations"][key].as_str()
+                && name.contains([':', '/'])
+            {
+                names.push(name.to_owned());
+            }
+        }
+    }
+
+    names
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use dray_client::Client;
 use dray_host::file::replace_file_durably;
 use dray_model::NodeName;
@@ -82,16 +82,7 @@ impl<'a> Setup<'a> {
             )
         })?;
 
-        let dir = Path::new(AGENT_CONFIG).with_file_name("");
-        // The scheduler's user must be able to read its configuration, whatever the umask.
-        let lock = fs::create_dir_all(&dir)
-            .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o755)));
-        let lock = lock
-            .and_then(|()| File::open(&dir))
-            .with_context(|| format!("failed to create {}", dir.display()))?;
-        lock.try_lock().map_err(|_| {
-            anyhow!("another clusterctl is setting up this machine; try again in three minutes")
-        })?;
+        let lock = lock_config_dir()?;
         let is_first = scheduler.is_none() && machine.node.is_none();
         Ok(Setup { machine, settings, name, address, is_first, _lock: lock })
     }
@@ -154,21 +145,15 @@ impl<'a> Setup<'a> {
             .context("this cluster encrypts its overlay; boot another kernel, and join again")?;
 
         let is_starting = self.start(&AGENT, self.machine.node.as_ref(), &config).await?;
-        let scheduler_address = match (scheduler, &self.machine.scheduler) {
-            (Some(new), _) => {
-                let base = format!("id = {}\n{}", new.id, new.settings).parse()?;
-                Some(
-                    self.start_scheduler(Some((base, ClusterKey::parse(&new.cluster_key)?)))
-                        .await?,
-                )
-            }
-            (None, Some(old)) if self.settings.scheduler(old.clone(), self.address) != *old => {
-                self.start_scheduler(None).await.map(|_| None)?
-            }
-            (None, _) => None,
-        };
-        if scheduler_address.is_some() {
-            self.call(token, &key, scheduler_address).await?;
+        if let Some(new) = scheduler {
+            let base = format!("id = {}\n{}", new.id, new.settings).parse()?;
+            let cluster_key = ClusterKey::parse(&new.cluster_key)?;
+            let address = self.start_scheduler(Some((base, cluster_key))).await?;
+            self.call(token, &key, Some(address)).await?;
+        } else if let Some(old) = &self.machine.scheduler
+            && self.settings.scheduler(old.clone(), self.address) != *old
+        {
+            self.start_scheduler(None).await?;
         }
 
         Ok(is_starting.then_some(renewal.time_ms))
@@ -206,12 +191,9 @@ impl<'a> Setup<'a> {
 
         let file =
             Path::new(config.get("key_file").and_then(|path| path.as_str()).unwrap_or(CLUSTER_KEY));
-        let is_needed = |key: &ClusterKey| {
-            old.is_none()
-                || ClusterKey::load(file).ok().is_none_or(|own| own.number() < key.number())
-        };
-
-        if let Some(key) = key.filter(is_needed) {
+        if let Some(key) = key
+            && (old.is_none() || !has_key(file, key.number()))
+        {
             self.systemctl("stop", &SCHEDULER).await?;
             key.save(file)?;
             // systemd changes owners only if the directory's is wrong.
@@ -293,11 +275,7 @@ impl<'a> Setup<'a> {
     /// Writes a service's configuration, and restarts the service if that matters. Returns whether
     /// it is starting.
     async fn start(&self, service: &Service, old: Option<&Table>, new: &Table) -> Result<bool> {
-        // An agent learns of new schedulers from the leader.
-        let essence = |config: &Table| {
-            config.clone().into_iter().filter(|(key, _)| key != "schedulers").collect::<Table>()
-        };
-        let is_current = old.map(essence) == Some(essence(new))
+        let is_current = old.is_some_and(|old| without_schedulers(old) == without_schedulers(new))
             && self.systemctl("is-active", service).await.is_ok();
 
         if !is_current {
@@ -329,6 +307,34 @@ impl<'a> Setup<'a> {
         }
         Ok(())
     }
+}
+
+/// Creates the directory of the configuration files, and locks it against another `clusterctl`.
+fn lock_config_dir() -> Result<File> {
+    let dir = Path::new(AGENT_CONFIG).with_file_name("");
+    let failed = || format!("failed to create {}", dir.display());
+
+    fs::create_dir_all(&dir).with_context(failed)?;
+    // The scheduler's user must be able to read its configuration, whatever the umask.
+    fs::set_permissions(&dir, Permissions::from_mode(0o755)).with_context(failed)?;
+
+    let lock = File::open(&dir).with_context(failed)?;
+    if lock.try_lock().is_err() {
+        bail!("another clusterctl is setting up this machine; try again in three minutes");
+    }
+    Ok(lock)
+}
+
+/// Whether a file has the cluster key with this number, or a later one.
+fn has_key(file: &Path, number: u32) -> bool {
+    ClusterKey::load(file).is_ok_and(|own| own.number() >= number)
+}
+
+/// An agent learns of new schedulers from the leader, so their list is no reason for a restart.
+fn without_schedulers(config: &Table) -> Table {
+    let mut config = config.clone();
+    config.remove("schedulers");
+    config
 }
 
 fn has_reason(error: &anyhow::Error, reason: Reason) -> bool {

@@ -49,12 +49,8 @@ fn paths(name: &str) -> Result<Vec<PathBuf>, ManifestProblem> {
     let entries = std::fs::read_dir(path).map_err(|cause| {
         ManifestProblem::in_file(name, &format!("failed to list directory: {cause}"))
     })?;
-    let manifest = |path: &PathBuf| {
-        let extension = path.extension().and_then(|extension| extension.to_str());
-        path.is_file() && extension.is_some_and(|extension| EXTENSIONS.contains(&extension))
-    };
     let mut found: Vec<PathBuf> =
-        entries.flatten().map(|entry| entry.path()).filter(manifest).collect();
+        entries.flatten().map(|entry| entry.path()).filter(|path| is_manifest(path)).collect();
     found.sort();
 
     if found.is_empty() {
@@ -65,6 +61,11 @@ fn paths(name: &str) -> Result<Vec<PathBuf>, ManifestProblem> {
     }
 
     Ok(found)
+}
+
+fn is_manifest(path: &Path) -> bool {
+    let extension = path.extension().and_then(|extension| extension.to_str());
+    path.is_file() && extension.is_some_and(|extension| EXTENSIONS.contains(&extension))
 }
 
 fn read_file(path: &Path) -> Result<ManifestFile, ManifestProblem> {

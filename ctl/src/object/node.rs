@@ -41,19 +41,16 @@ impl ApiObject for wire::Node {
         let capacity = self.capacity.unwrap_or_default();
         let reserved = self.reserved.unwrap_or_default();
         let about = self.capabilities.clone().unwrap_or_default();
-        let measured = |of: fn(&wire::ResourceAmounts) -> u64| {
-            self.used.map_or("-".into(), |part| {
-                format!("{}%", of(&part).saturating_mul(100) / of(&capacity).max(1))
-            })
-        };
+        let used_cpu = self.used.map(|used| used.cpu_millis);
+        let used_memory = self.used.map(|used| used.memory_bytes);
 
         let narrow = vec![
             self.name().into(),
             status(self),
             self.tasks.to_string(),
-            measured(|amounts| amounts.cpu_millis),
+            percentage(used_cpu, capacity.cpu_millis),
             share(reserved.cpu_millis, capacity.cpu_millis, cpu_cores),
-            measured(|amounts| amounts.memory_bytes),
+            percentage(used_memory, capacity.memory_bytes),
             share(reserved.memory_bytes, capacity.memory_bytes, bytes),
             age(self.created_ms(), now_ms),
         ];
@@ -71,8 +68,6 @@ impl ApiObject for wire::Node {
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let about = self.capabilities.clone().unwrap_or_default();
-        let capacity = self.capacity.unwrap_or_default();
-        let reserved = self.reserved.unwrap_or_default();
         let mut text = fields(&[
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),
@@ -89,53 +84,7 @@ impl ApiObject for wire::Node {
             ("Agent", about.agent_version),
         ]);
 
-        let row = |name: &str,
-                   measured: Option<u64>,
-                   reserved: u64,
-                   capacity: u64,
-                   text: fn(u64) -> String| {
-            let free = capacity.saturating_sub(reserved);
-            vec![
-                name.to_owned(),
-                measured.map_or("-".into(), text),
-                text(reserved),
-                text(capacity),
-                text(free),
-            ]
-        };
-
-        let number = |n: u64| n.to_string();
-        let mut rows = vec![
-            row(
-                "cpu",
-                self.used.map(|used| used.cpu_millis),
-                reserved.cpu_millis,
-                capacity.cpu_millis,
-                cpu,
-            ),
-            row(
-                "memory",
-                self.used.map(|used| used.memory_bytes),
-                reserved.memory_bytes,
-                capacity.memory_bytes,
-                bytes,
-            ),
-            row("pids", None, reserved.pids, capacity.pids, number),
-            row("disk", None, reserved.disk_bytes, capacity.disk_bytes, bytes),
-        ];
-
-        let reserved = |name: &str| self.counted_reserved.get(name).copied().unwrap_or(0);
-        rows.extend(
-            about
-                .counted
-                .iter()
-                .map(|(name, offered)| row(name, None, reserved(name), *offered, number)),
-        );
-
-        text.push_str(&section(
-            "Resources",
-            &plain(&["", "USED", "RESERVED", "CAPACITY", "FREE"], rows),
-        ));
+        text.push_str(&section("Resources", &resource_table(self)));
 
         let failing: Vec<_> =
             failing_probes(self).map(|one| vec![one.r#type.clone(), one.message.clone()]).collect();
@@ -145,6 +94,50 @@ impl ApiObject for wire::Node {
 
         Ok(text)
     }
+}
+
+fn percentage(used: Option<u64>, capacity: u64) -> String {
+    match used {
+        Some(used) => format!("{}%", used.saturating_mul(100) / capacity.max(1)),
+        None => "-".into(),
+    }
+}
+
+fn resource_table(node: &wire::Node) -> String {
+    let capacity = node.capacity.unwrap_or_default();
+    let reserved = node.reserved.unwrap_or_default();
+    let used_cpu = node.used.map(|used| used.cpu_millis);
+    let used_memory = node.used.map(|used| used.memory_bytes);
+    let number = |n: u64| n.to_string();
+
+    let mut rows = vec![
+        resource_row("cpu", used_cpu, reserved.cpu_millis, capacity.cpu_millis, cpu),
+        resource_row("memory", used_memory, reserved.memory_bytes, capacity.memory_bytes, bytes),
+        resource_row("pids", None, reserved.pids, capacity.pids, number),
+        resource_row("disk", None, reserved.disk_bytes, capacity.disk_bytes, bytes),
+    ];
+    for (name, offered) in node.capabilities.iter().flat_map(|about| &about.counted) {
+        let reserved = node.counted_reserved.get(name).copied().unwrap_or(0);
+        rows.push(resource_row(name, None, reserved, *offered, number));
+    }
+
+    plain(&["", "USED", "RESERVED", "CAPACITY", "FREE"], rows)
+}
+
+fn resource_row(
+    name: &str,
+    used: Option<u64>,
+    reserved: u64,
+    capacity: u64,
+    format: fn(u64) -> String,
+) -> Vec<String> {
+    vec![
+        name.to_owned(),
+        used.map_or("-".into(), format),
+        format(reserved),
+        format(capacity),
+        format(capacity.saturating_sub(reserved)),
+    ]
 }
 
 /// Returns the conditions of a node whose probes fail.

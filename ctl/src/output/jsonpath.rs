@@ -21,18 +21,31 @@ impl Template {
     /// Renders the JSONPath template for a JSON value. As in kubectl, several matches are separated
     /// by spaces, and no match prints nothing.
     pub(super) fn render(&self, value: &Value) -> String {
-        let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), String::from);
-        let render = |segment: &Segment| match segment {
-            Segment::Text(text) => text.clone(),
-            Segment::Path(path) => {
-                path.query(value).into_iter().map(plain).collect::<Vec<_>>().join(" ")
+        let mut output = String::new();
+        for segment in &self.0 {
+            match segment {
+                Segment::Text(text) => output.push_str(text),
+                Segment::Path(path) => {
+                    let matches: Vec<String> =
+                        path.query(value).into_iter().map(plain_text).collect();
+                    output.push_str(&matches.join(" "));
+                }
+                Segment::Range(path, body) => {
+                    for item in path.query(value) {
+                        output.push_str(&body.render(item));
+                    }
+                }
             }
-            Segment::Range(path, body) => {
-                path.query(value).into_iter().map(|item| body.render(item)).collect()
-            }
-        };
+        }
+        output
+    }
+}
 
-        self.0.iter().map(render).collect()
+/// Formats a value as JSON, but a string without quotes.
+fn plain_text(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
     }
 }
 

@@ -323,43 +323,15 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
 
 /// Returns warnings about the cluster's identity or Raft log, each with its remedy.
 fn warnings(view: &StatusView<'_>) -> Vec<String> {
-    let mut warnings = Vec::new();
-    if view.cluster_id.is_empty() && view.refused_nodes.is_empty() {
-        warnings.push(
-            "this scheduler has no data; create a cluster with `clusterctl cluster bootstrap`, or \
-             run `clusterctl scheduler add` on an existing one"
-                .into(),
-        );
-    }
+    let mut warnings = scheduler_warnings(view);
 
-    let non_members = view
-        .schedulers
-        .iter()
-        .filter(|one| one.reachable && !one.member && !view.cluster_id.is_empty());
-
-    warnings.extend(non_members.map(|one| {
-        let has = match one.cluster_id {
-            "" => "has lost its data".into(),
-            other => format!("belongs to cluster {other}"),
-        };
-        format!(
-            "scheduler {} {has} and is not a member of cluster {}; see docs/recovery.md",
-            one.id, view.cluster_id
-        )
-    }));
-
-    let failing = view.schedulers.iter().filter(|one| !one.backup_error.is_empty());
-    warnings.extend(failing.map(|one| {
-        format!("scheduler {} can't back up the cluster's state: {}", one.id, one.backup_error)
-    }));
-
-    warnings.extend(view.unapproved_nodes.iter().map(|(node, claims)| {
+    for (node, claims) in &view.unapproved_nodes {
         let claims = printable(claims, "");
-        format!(
+        warnings.push(format!(
             "{node} claims {claims}, which no admin has allowed; if that is right, run \
              `clusterctl node approve {node}`"
-        )
-    }));
+        ));
+    }
 
     for node in view.unconnected_nodes {
         warnings.push(format!(
@@ -372,33 +344,73 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
         warnings.push(format!("the cluster key is being rotated: {}", view.key_rotation));
     }
 
-    if let Some(hold) = &view.hold {
-        let seen: Vec<String> =
-            hold.iter().map(|(node, index)| format!("\n  {node} has seen entry {index}")).collect();
-        warnings.push(format!(
-            "the cluster is ON HOLD: the schedulers' log may lack entries that nodes have already \
-             acted on{}\n\
-            tasks keep running, but the cluster is read-only and `get` shows stale state\n\
-            `clusterctl cluster resume` shows the difference, and adopts what the nodes run; see \
-             docs/recovery.md",
-            seen.concat()
-        ));
+    warnings.extend(view.hold.map(hold_warning));
+    warnings.extend(refusal_warning(view));
+    warnings
+}
+
+fn scheduler_warnings(view: &StatusView<'_>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if view.cluster_id.is_empty() && view.refused_nodes.is_empty() {
+        warnings.push(
+            "this scheduler has no data; create a cluster with `clusterctl cluster bootstrap`, or \
+             run `clusterctl scheduler add` on an existing one"
+                .into(),
+        );
     }
 
-    let is_unreported =
-        |(node, _): &(&&str, &&str)| view.hold.is_none_or(|hold| !hold.contains_key(**node));
-    let refused: Vec<String> = view
-        .refused_nodes
-        .iter()
-        .filter(is_unreported)
-        .map(|(node, why)| format!("\n  {node}: {why}"))
-        .collect();
+    for one in &view.schedulers {
+        if one.reachable && !one.member && !view.cluster_id.is_empty() {
+            let has = match one.cluster_id {
+                "" => "has lost its data".into(),
+                other => format!("belongs to cluster {other}"),
+            };
+            warnings.push(format!(
+                "scheduler {} {has} and is not a member of cluster {}; see docs/recovery.md",
+                one.id, view.cluster_id
+            ));
+        }
+    }
 
-    if !refused.is_empty() {
-        let what = "these nodes are rejected by the schedulers; their containers, images and \
-                    volumes are left untouched";
-        warnings.push(format!("{what}; see docs/recovery.md{}", refused.concat()));
+    for SchedulerView { id, backup_error, .. } in &view.schedulers {
+        if !backup_error.is_empty() {
+            warnings
+                .push(format!("scheduler {id} can't back up the cluster's state: {backup_error}"));
+        }
     }
 
     warnings
+}
+
+fn hold_warning(index_by_node: &BTreeMap<String, u64>) -> String {
+    let mut seen = String::new();
+    for (node, index) in index_by_node {
+        seen += &format!("\n  {node} has seen entry {index}");
+    }
+
+    format!(
+        "the cluster is ON HOLD: the schedulers' log may lack entries that nodes have already \
+         acted on{seen}\n\
+         tasks keep running, but the cluster is read-only and `get` shows stale state\n\
+         `clusterctl cluster resume` shows the difference, and adopts what the nodes run; see \
+         docs/recovery.md"
+    )
+}
+
+/// Lists the refused nodes, except those that the warning about the hold names.
+fn refusal_warning(view: &StatusView<'_>) -> Option<String> {
+    let mut refused = String::new();
+    for (node, why) in &view.refused_nodes {
+        if view.hold.is_none_or(|hold| !hold.contains_key(*node)) {
+            refused += &format!("\n  {node}: {why}");
+        }
+    }
+    if refused.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "these nodes are rejected by the schedulers; their containers, images and volumes are \
+         left untouched; see docs/recovery.md{refused}"
+    ))
 }

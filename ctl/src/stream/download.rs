@@ -20,7 +20,7 @@ pub(crate) async fn save(
     out: &Printer,
 ) -> Result<Option<u64>> {
     let mut progress = TransferProgress::new(out);
-    let receive = async |file: &mut File| {
+    let saving = to_file(path, async |file: &mut File| {
         while let Some(chunk) = next(&mut chunks).await? {
             file.write_all(&chunk.data)
                 .await
@@ -30,9 +30,9 @@ pub(crate) async fn save(
 
         ensure!(progress.bytes > 0, "the scheduler sent an empty file");
         Ok(progress.bytes)
-    };
+    });
 
-    unless_interrupted(to_file(path, receive)).await
+    unless_interrupted(saving).await
 }
 
 /// Lets `write` fill a temporary file next to `path`, then syncs the file and renames it to `path`.

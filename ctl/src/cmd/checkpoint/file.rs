@@ -32,10 +32,10 @@ pub(super) async fn export(
     path: Option<&Path>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let path = path.map_or_else(
-        || PathBuf::from(format!("{}.{CHECKPOINT_EXTENSION}", short(name))),
-        Path::to_path_buf,
-    );
+    let path = match path {
+        Some(path) => path.to_path_buf(),
+        None => PathBuf::from(format!("{}.{CHECKPOINT_EXTENSION}", short(name))),
+    };
     anyhow::ensure!(!path.is_dir(), "{} is a directory; specify a file", path.display());
 
     let request = || ExportCheckpointRequest { name: name.to_owned() };
@@ -67,8 +67,10 @@ pub(super) async fn import(
     format: Format,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let name =
-        qualify(&name.map_or_else(|| name_from_path(path), |name| Ok(name.to_owned()))?, namespace);
+    let name = match name {
+        Some(name) => qualify(name, namespace),
+        None => qualify(&name_from_path(path)?, namespace),
+    };
     let import = async |channel, chunks: BoxStream<'static, _>| {
         let start = Message::Start(ImportCheckpointStart { name: name.clone() });
         let messages = tokio_stream::once(start).chain(chunks.map(Message::Chunk));
@@ -87,14 +89,13 @@ pub(super) async fn import(
 
 /// Derives a checkpoint name from a file name: `redis-0-57` for `redis-0-57.ckpt`.
 fn name_from_path(path: &Path) -> Result<String, UsageError> {
-    let stem = path.file_stem().and_then(|stem| stem.to_str()).filter(|stem| is_label(stem));
-    let unusable = || {
-        UsageError(format!(
+    match path.file_stem().and_then(|stem| stem.to_str()) {
+        Some(stem) if is_label(stem) => Ok(stem.to_owned()),
+        _ => Err(UsageError(format!(
             "cannot derive a valid checkpoint name from {}; specify --name",
             path.display()
-        ))
-    };
-    stem.map(str::to_owned).ok_or_else(unusable)
+        ))),
+    }
 }
 
 #[cfg(test)]

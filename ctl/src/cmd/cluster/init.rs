@@ -75,21 +75,21 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: &Args, context: Option<&str>, out: &mut Printer) -> Result<ExitCode> {
-    let steps = async |out: &mut Printer| {
-        let machine = Machine::open(args.machine.as_deref(), &args.ssh).await?;
-        if machine.scheduler.is_none() && args.for_restore.is_none() {
-            machine.check_cluster(None)?;
-            check_not_listed(&machine).await?;
-        }
+    resumable(async |out: &mut Printer| create(args, context, out).await, out).await
+}
 
-        machine.prepare(&args.install, out).await?;
-        match &args.machine {
-            Some(destination) => over_ssh(args, (&machine, destination), context, out).await,
-            None => on_this_machine(args, &machine, out).await,
-        }
-    };
+async fn create(args: &Args, context: Option<&str>, out: &mut Printer) -> Result<()> {
+    let machine = Machine::open(args.machine.as_deref(), &args.ssh).await?;
+    if machine.scheduler.is_none() && args.for_restore.is_none() {
+        machine.check_cluster(None)?;
+        check_not_listed(&machine).await?;
+    }
 
-    resumable(steps, out).await
+    machine.prepare(&args.install, out).await?;
+    match &args.machine {
+        Some(destination) => over_ssh(args, (&machine, destination), context, out).await,
+        None => on_this_machine(args, &machine, out).await,
+    }
 }
 
 /// Refuses a machine that was reinstalled while its cluster goes on.
@@ -123,11 +123,10 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
     }
 
     setup.check_node().await?;
-    let new = machine
-        .scheduler
-        .is_none()
-        .then(|| anyhow::Ok((FIRST_SCHEDULER.parse()?, ClusterKey::generate()?)))
-        .transpose()?;
+    let new = match machine.scheduler {
+        Some(_) => None,
+        None => Some((FIRST_SCHEDULER.parse()?, ClusterKey::generate()?)),
+    };
     step(out, "starting the scheduler".into(), setup.start_scheduler(new)).await?;
 
     let client = &Client::with_sockets(&[SCHEDULER_SOCKET.into()])?;
@@ -192,8 +191,9 @@ async fn over_ssh(
     out: &mut Printer,
 ) -> Result<()> {
     let mut settings = args.settings.clone();
-    settings.address =
-        settings.address.or(machine.ssh_address.filter(|_| machine.scheduler.is_none()));
+    if settings.address.is_none() && machine.scheduler.is_none() {
+        settings.address = machine.ssh_address;
+    }
 
     let mut command =
         ["cluster", "init", "--print-context", "--skip-checks"].map(String::from).to_vec();
@@ -266,14 +266,20 @@ async fn probe(context: &ClusterContext, server: Vec<String>) -> Result<Client> 
 /// Saves a context as the current one, and returns its name. Only one that works replaces another.
 fn save_context(new: ClusterContext, name: Option<&str>, works: bool) -> Result<String> {
     let mut config = ClientConfig::load()?;
-    let name = name.unwrap_or(DEFAULT_CONTEXT);
-    let names =
-        (1..).map(|number| if number == 1 { name.to_owned() } else { format!("{name}-{number}") });
-    let is_usable =
-        |name: &String| config.get(name).ok().is_none_or(|old| works && old.is_renewed_by(&new));
-    let name = names.into_iter().find(is_usable).context("no name is free")?;
+    let stem = name.unwrap_or(DEFAULT_CONTEXT);
+    let mut name = stem.to_owned();
+    for number in 2.. {
+        let is_taken = config.get(&name).is_ok_and(|old| !(works && old.is_renewed_by(&new)));
+        if !is_taken {
+            break;
+        }
+        name = format!("{stem}-{number}");
+    }
+
     let namespace = config.contexts.get(&name).and_then(|old| old.namespace.clone());
     config.contexts.insert(name.clone(), ClusterContext { namespace, ..new });
     config.current_context = Some(name.clone());
-    config.save().map(|()| name)
+    config.save()?;
+
+    Ok(name)
 }

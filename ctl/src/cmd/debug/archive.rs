@@ -57,16 +57,19 @@ impl BundleArchive {
     /// Syncs the archive to disk and renames it into place. Returns its size in bytes.
     pub(super) fn finish(self) -> Result<u64> {
         let BundleArchive { tar, temp, destination, .. } = self;
-        let written = || -> std::io::Result<u64> {
-            let mut file = tar.into_inner()?.finish()?;
-            file.flush()?;
-            file.sync_all()?;
-            Ok(file.metadata()?.len())
-        };
-        let size = written().with_context(|| format!("failed to write {}", temp.display()))?;
+        let size =
+            finish_synced(tar).with_context(|| format!("failed to write {}", temp.display()))?;
         rename_no_replace(&temp, &destination)?;
         Ok(size)
     }
+}
+
+/// Returns the file's size in bytes.
+fn finish_synced(tar: tar::Builder<GzEncoder<File>>) -> std::io::Result<u64> {
+    let mut file = tar.into_inner()?.finish()?;
+    file.flush()?;
+    file.sync_all()?;
+    Ok(file.metadata()?.len())
 }
 
 /// Renames a file, failing if the destination exists.

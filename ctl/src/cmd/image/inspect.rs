@@ -44,29 +44,33 @@ pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Printer) -> 
 /// Runs `clusterctl image history`.
 pub(super) async fn history(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let steps = ImageDetails::get(client, &args.reference).await?.history();
-    let width = if args.output == Format::Wide { usize::MAX } else { COMMAND_WIDTH };
-    let cut = |text: &str, width| {
-        if text.is_empty() { "-".into() } else { text.chars().take(width).collect() }
-    };
-
-    let row = |step: &HistoryEntry| {
-        let layer = cut(step.layer.trim_start_matches("sha256:"), 12);
-        vec![
-            layer,
-            bytes(step.size_bytes),
-            cut(&step.created_at, "2000-01-01".len()),
-            cut(&step.created_by, width),
-        ]
-    };
 
     match args.output {
-        Format::Data(encoding) => out.data(encoding, &json!({ "items": steps })),
-        Format::Name => Ok(steps
-            .iter()
-            .filter(|step| !step.layer.is_empty())
-            .try_for_each(|step| out.line(&step.layer))?),
+        Format::Data(encoding) => out.data(encoding, &json!({ "items": steps }))?,
+        Format::Name => {
+            for step in steps.iter().filter(|step| !step.layer.is_empty()) {
+                out.line(&step.layer)?;
+            }
+        }
         Format::Table | Format::Wide => {
-            Ok(out.table(&["LAYER", "SIZE", "CREATED", "CREATED BY"], steps.iter().map(row))?)
+            let width = if args.output == Format::Wide { usize::MAX } else { COMMAND_WIDTH };
+            let rows = steps.iter().map(|step| history_row(step, width));
+            out.table(&["LAYER", "SIZE", "CREATED", "CREATED BY"], rows)?;
         }
     }
+
+    Ok(())
+}
+
+fn history_row(step: &HistoryEntry, command_width: usize) -> Vec<String> {
+    vec![
+        cell(step.layer.trim_start_matches("sha256:"), 12),
+        bytes(step.size_bytes),
+        cell(&step.created_at, "2000-01-01".len()),
+        cell(&step.created_by, command_width),
+    ]
+}
+
+fn cell(text: &str, width: usize) -> String {
+    if text.is_empty() { "-".into() } else { text.chars().take(width).collect() }
 }

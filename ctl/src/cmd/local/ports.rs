@@ -157,16 +157,21 @@ impl NodeDialer {
     /// Connects to a published port on any node that accepts the connection.
     fn dial(&self, port: u16) -> Result<TcpStream> {
         let deadline = Instant::now() + DIAL_TIMEOUT;
-        let connect = || loop {
+        let stream =
+            NetNs::open(&self.client_netns)?.run(|| self.connect_until(port, deadline))??;
+
+        stream.set_nonblocking(true)?;
+        Ok(TcpStream::from_std(stream)?)
+    }
+
+    fn connect_until(&self, port: u16, deadline: Instant) -> Result<std::net::TcpStream> {
+        loop {
             match self.try_all(port) {
                 Some(stream) => return Ok(stream),
                 None if Instant::now() > deadline => bail!("no node accepted the connection"),
                 None => std::thread::sleep(DIAL_RETRY_INTERVAL),
             }
-        };
-        let stream = NetNs::open(&self.client_netns)?.run(connect)??;
-        stream.set_nonblocking(true)?;
-        Ok(TcpStream::from_std(stream)?)
+        }
     }
 
     /// Tries once to connect to a published port on each node, starting with the node that last

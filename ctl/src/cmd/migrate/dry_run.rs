@@ -61,7 +61,9 @@ pub(super) async fn run(
             }
         }
         Format::Table | Format::Wide | Format::Name => {
-            responses.iter().try_for_each(|response| show(out, response))?
+            for response in &responses {
+                show(out, response)?;
+            }
         }
     }
 

@@ -71,8 +71,10 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         membership::request_removal(id, true, client).await?;
     }
 
-    if let Some(machine) =
-        machine.as_ref().filter(|_| !args.force && !node.as_ref().is_some_and(is_ready))
+    let can_migrate = node.as_ref().is_some_and(is_ready);
+    if !can_migrate
+        && !args.force
+        && let Some(machine) = &machine
     {
         ensure!(
             !machine.has_volumes().await?,
@@ -96,10 +98,10 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
 
     match &machine {
         Some(machine) => {
-            let is_member = |id: &u64| {
-                status.schedulers.iter().any(|one| one.id == *id) && Some(*id) != scheduler
-            };
-            if let Some(id) = machine.scheduler_id().filter(is_member) {
+            if let Some(id) = machine.scheduler_id()
+                && Some(id) != scheduler
+                && status.schedulers.iter().any(|one| one.id == id)
+            {
                 bail!(
                     "{machine} says that it is scheduler {id}; if so, run `clusterctl scheduler \
                      remove {id}`, and repeat this with --host"
@@ -180,18 +182,26 @@ async fn only_on(name: &str, client: &Client) -> Result<Vec<String>> {
     let all = &Selection::default();
     let nodes = client.list::<Node>(all).await?;
     let ready: Vec<&str> = nodes.iter().filter(|one| is_ready(one)).map(|one| one.name()).collect();
-    let is_last = |holders: &[String]| is_last_holder(name, holders, &ready);
-    let volumes = client.list::<Volume>(all).await?.into_iter().filter(|one| one.node == name);
-    let checkpoints =
-        client.list::<Checkpoint>(all).await?.into_iter().filter(|one| is_last(&one.holders));
+    let mut lost = Vec::new();
+    for volume in client.list::<Volume>(all).await? {
+        if volume.node == name {
+            lost.push(format!("volume/{}", volume.name()));
+        }
+    }
 
-    let images = client.list::<Image>(all).await?.into_iter().filter(|one| is_last(&one.nodes));
-    let volumes = volumes.map(|one| format!("volume/{}", one.name()));
-    let checkpoints = checkpoints.map(|one| format!("checkpoint/{}", one.name()));
-    Ok(volumes
-        .chain(checkpoints)
-        .chain(images.map(|one| format!("image/{}", one.name())))
-        .collect())
+    for checkpoint in client.list::<Checkpoint>(all).await? {
+        if is_last_holder(name, &checkpoint.holders, &ready) {
+            lost.push(format!("checkpoint/{}", checkpoint.name()));
+        }
+    }
+
+    for image in client.list::<Image>(all).await? {
+        if is_last_holder(name, &image.nodes, &ready) {
+            lost.push(format!("image/{}", image.name()));
+        }
+    }
+
+    Ok(lost)
 }
 
 fn is_last_holder(node: &str, holders: &[String], ready: &[&str]) -> bool {

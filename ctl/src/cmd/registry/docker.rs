@@ -1,7 +1,7 @@
 //! Looks up Docker's credentials for a registry, from a credential helper or `config.json`.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -14,17 +14,22 @@ const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 
 /// Returns the username and password that Docker would use for a registry.
 pub(super) fn credentials(host: &str) -> Result<(String, String)> {
-    let home = || Some(std::env::home_dir()?.join(".docker"));
-    let dir = std::env::var_os("DOCKER_CONFIG")
-        .map(PathBuf::from)
-        .or_else(home)
-        .context("failed to determine the home directory; set DOCKER_CONFIG")?;
+    let dir = match std::env::var_os("DOCKER_CONFIG") {
+        Some(dir) => PathBuf::from(dir),
+        None => std::env::home_dir()
+            .context("failed to determine the home directory; set DOCKER_CONFIG")?
+            .join(".docker"),
+    };
     let file = dir.join("config.json");
-    let find =
-        || find(&serde_json::from_slice(&std::fs::read(&file)?)?, host, run_credential_helper);
-    find().with_context(|| {
+
+    find_in_file(&file, host).with_context(|| {
         format!("failed to get the credentials for {host} from {}", file.display())
     })
+}
+
+fn find_in_file(file: &Path, host: &str) -> Result<(String, String)> {
+    let config = serde_json::from_slice(&std::fs::read(file)?)?;
+    find(&config, host, run_credential_helper)
 }
 
 fn find(
@@ -36,18 +41,10 @@ fn find(
     let helper = config["credHelpers"][key].as_str().or(config["credsStore"].as_str());
     if let Some(helper) = helper.filter(|name| !name.is_empty()) {
         let response = run_helper(helper, key)?;
-        let field = |name| {
-            response[name]
-                .as_str()
-                .with_context(|| format!("the credential helper's response has no {name} field"))
-        };
+        let username = response_field(&response, "Username")?;
+        ensure!(username != "<token>", "identity tokens are not supported; log in with --username");
 
-        ensure!(
-            field("Username")? != "<token>",
-            "identity tokens are not supported; log in with --username"
-        );
-
-        return Ok((field("Username")?.into(), field("Secret")?.into()));
+        return Ok((username.into(), response_field(&response, "Secret")?.into()));
     }
 
     let stored = config["auths"][key]["auth"]
@@ -62,6 +59,12 @@ fn find(
     );
 
     Ok((username.into(), password.into()))
+}
+
+fn response_field<'r>(response: &'r Value, name: &str) -> Result<&'r str> {
+    response[name]
+        .as_str()
+        .with_context(|| format!("the credential helper's response has no {name} field"))
 }
 
 /// Runs `docker-credential-HELPER get`, which reads the registry name from stdin and prints JSON.

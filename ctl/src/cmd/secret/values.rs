@@ -73,18 +73,21 @@ impl Args {
 }
 
 fn files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
-    let named = |path: &Path| {
-        Ok((path.file_name().unwrap_or_default().to_string_lossy().into(), file(path)?))
-    };
     match argument.split_once('=') {
         Some((key, path)) => Ok(vec![(key.into(), file(path.as_ref())?)]),
         None if Path::new(argument).is_dir() => {
             let entries = fs::read_dir(argument)
                 .with_context(|| format!("failed to read directory {argument}"))?;
-            entries.map(|entry| named(&entry?.path())).collect()
+            entries.map(|entry| named_file(&entry?.path())).collect()
         }
-        None => Ok(vec![named(argument.as_ref())?]),
+        None => Ok(vec![named_file(argument.as_ref())?]),
     }
+}
+
+/// Reads a file, and returns its name as the key.
+fn named_file(path: &Path) -> Result<(String, Vec<u8>)> {
+    let key = path.file_name().unwrap_or_default().to_string_lossy().into();
+    Ok((key, file(path)?))
 }
 
 fn env_entries(bytes: &[u8]) -> Result<Vec<(String, Vec<u8>)>> {

@@ -62,17 +62,16 @@ pub(super) async fn tasks(
 
 fn node_row(node: &Node) -> Vec<String> {
     let capacity = node.capacity.unwrap_or_default();
-    let cells = |of: fn(&ResourceAmounts) -> u64, text| {
-        [node.used, node.reserved]
-            .map(|part| part.map_or("-".into(), |part| share(of(&part), of(&capacity), text)))
-    };
+    let cpu = |part: ResourceAmounts| share(part.cpu_millis, capacity.cpu_millis, cpu_cores);
+    let memory = |part: ResourceAmounts| share(part.memory_bytes, capacity.memory_bytes, bytes);
 
-    [
-        &[node.name().to_owned()][..],
-        &cells(|amounts| amounts.cpu_millis, cpu_cores),
-        &cells(|amounts| amounts.memory_bytes, bytes),
+    vec![
+        node.name().to_owned(),
+        node.used.map_or("-".into(), cpu),
+        node.reserved.map_or("-".into(), cpu),
+        node.used.map_or("-".into(), memory),
+        node.reserved.map_or("-".into(), memory),
     ]
-    .concat()
 }
 
 fn node_view(node: &Node) -> Value {
