@@ -21,11 +21,13 @@ use crate::error::{CallError, is_vague};
 
 /// Request timeout unless another one is set.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for one scheduler before trying the next.
+/// How long to wait for one scheduler before trying the next. Longer than the eight seconds for
+/// which a scheduler itself waits for a leader.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size, large enough for the statistics of all tasks of a large cluster.
 pub const RESPONSE_BYTES_MAX: usize = 512 << 20;
-/// Delay before retrying a request after it has failed on every scheduler.
+/// Delay before retrying a request after it has failed on every scheduler. A judgment, between how
+/// soon a new leader is found and the load that waiting clients cause.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How many more rounds a request gets to find out why a scheduler closes the connection.
 const VAGUE_ROUNDS_MAX: u32 = 4;

@@ -22,6 +22,7 @@ use crate::selector::Labels;
 use crate::spec::WorkloadSpec;
 
 /// Maximum length of a chain of incremental checkpoints, including the full checkpoint at its root.
+/// A judgment: a longer chain needs fewer full checkpoints, but a restore needs each of its files.
 pub const CHAIN_MAX: usize = 64;
 
 /// A task's state at one point in time.

@@ -41,11 +41,12 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// The default probe interval.
+    /// The default probe interval. Kubernetes has the same.
     pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
     /// The default timeout of a probe attempt.
     pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
-    /// The default number of consecutive failures after which a probe counts as failed.
+    /// The default number of consecutive failures after which a probe counts as failed. Kubernetes
+    /// has the same.
     pub const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
     /// The default start period, during which probe failures are ignored.
     pub const DEFAULT_START_PERIOD: Duration = Duration::from_secs(60);

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::duration;
 use crate::ids::TaskId;
 
-/// Number of revisions kept in a workload's history.
+/// Number of revisions kept in a workload's history. The default of Kubernetes'
+/// `revisionHistoryLimit`.
 pub const REVISIONS_KEPT: usize = 10;
 
 /// Rolling update settings: how a workload's tasks are replaced with those of a new revision.

@@ -10,12 +10,15 @@ use crate::ids::TaskId;
 use crate::resources::ResourceAmounts;
 
 /// Interval between an agent's usage reports, in milliseconds. Agents report more often while
-/// memory is low.
+/// memory is low. A judgment, between how soon the balancer sees a change and the number of reports
+/// that the leader handles.
 pub const REPORT_INTERVAL_MS: u64 = 10_000;
 
 /// Number of ten-second buckets in a task's CPU usage history: one minute, plus the current bucket.
 const FINE_SLOTS: usize = 7;
 const FINE_SLOT_MS: u64 = REPORT_INTERVAL_MS;
+/// Three hours in buckets of five minutes, which is the resolution of the traces that the balancer
+/// was tuned on (docs/load-balancing.md).
 const COARSE_SLOTS: usize = 36;
 const COARSE_SLOT_MS: u64 = 300_000;
 const HISTORY_MS: u64 = COARSE_SLOTS as u64 * COARSE_SLOT_MS;

@@ -16,9 +16,11 @@ use dray_model::usage::{DemandSeries, SAMPLES, SATURATION_THRESHOLD, UNMET_DEMAN
 pub use metrics::Metrics;
 
 /// Fraction of a node's capacity above which its load counts as contention, and so has a cost for
-/// placement and balancing.
+/// placement and balancing. A lower knee keeps more headroom, and migrates more often. `make
+/// replay` shows the effect of changing this or the weights below (docs/load-balancing.md).
 pub const COST_KNEE: f32 = 0.8;
-/// Maximum fraction of the target node's memory that may be in use after a migration.
+/// Maximum fraction of the target node's memory that may be in use after a migration. A judgment:
+/// the rest is for errors of the estimate.
 const MEMORY_LIMIT: f32 = 0.95;
 /// Weight of a memory shortage relative to a CPU shortage. Memory weighs more because it leads to
 /// OOM kills.

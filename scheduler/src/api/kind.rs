@@ -31,6 +31,7 @@ use super::{Api, WriteOptions};
 use crate::access::auth::denied;
 use crate::cluster::{RpcResult, STALENESS_MAX};
 
+/// As in kubectl's `--chunk-size`.
 pub(super) const PAGE_SIZE_DEFAULT: u32 = 500;
 pub(super) const PAGE_SIZE_MAX: u32 = 5000;
 /// A page ends once it has this size, so that it fits the 4 MiB that gRPC clients accept by

@@ -15,6 +15,8 @@ use tonic::Status;
 use super::Api;
 use super::error::{parse_field, refusal_status, relayed, required};
 
+/// How long a node may take to send a usage history. A judgment: a slower node is omitted, and
+/// doesn't hold up the others.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of a task's latest migrations whose sources are asked.
 const MIGRATIONS_MAX: usize = 16;

@@ -26,7 +26,7 @@ use crate::cluster::{RpcResult, STALENESS_MAX};
 use crate::raft::ring::Compacted;
 
 /// Number of objects that are rendered from one snapshot. No snapshot is kept while waiting for the
-/// client.
+/// client. A judgment: larger chunks take fewer turns, but keep other calls waiting for longer.
 const CHUNK_LEN: usize = 256;
 /// A chunk of large objects ends earlier, at this size.
 const CHUNK_BYTES: usize = 128 << 10;

@@ -34,7 +34,8 @@ use crate::raft::error::ProposeError;
 use crate::raft::host::RaftStatus;
 
 /// Interval between the leader's checks of deadlines and node liveness while the cluster state
-/// doesn't change.
+/// doesn't change. A judgment, between how late a deadline is noticed and the CPU usage of an idle
+/// leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Period after a Raft election in which node liveness is checked more often. Pending tasks can't
 /// be placed until the first nodes have reconnected to the new leader, so this should be noticed
@@ -45,6 +46,8 @@ const POST_ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum interval between load balancing rounds. Large clusters use a longer one, so that
 /// balancing takes only a small share of the leader's time.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(2);
+/// After a balancing round, the balancer idles for this many times the round's duration. It thus
+/// takes at most one percent of the leader's time.
 const BALANCE_IDLE_FACTOR: u32 = 100;
 
 /// Maximum number of commands per reconciliation pass: few enough to apply within a heartbeat, and

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::Api;
 use crate::cluster::{Cluster, try_call};
 
+/// A judgment: each step of a maintenance ends up to this late, and each check may call an agent.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 const MESSAGE_BYTES_MAX: usize = 2000;

@@ -45,7 +45,8 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// accept stale data. Those nodes then try another scheduler.
 const LEADERLESS_STALE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long changes to the service catalog (all workloads and their tasks) are batched, because
-/// each update goes to every node.
+/// each update goes to every node. A judgment: nodes learn up to this much later that a task is
+/// ready, or no longer is.
 const CATALOG_BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of endpoint updates queued for a slow node. Further changes are coalesced into
 /// the next update.

@@ -16,6 +16,8 @@ use tonic::transport::Channel;
 
 use crate::cluster::Cluster;
 
+/// How long a follower waits for the leader's metrics. A judgment, well below the ten seconds after
+/// which a client tries another scheduler.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The level of detail of the usage metrics that a request needs.

@@ -25,7 +25,9 @@ const PEER_QUEUE_LEN: usize = 1024;
 /// Maximum number of Raft messages buffered in the gRPC stream to a peer. Kept small, because they
 /// are lost when the stream breaks.
 const STREAM_BUFFER_LEN: usize = 64;
-/// Delay between attempts to connect to a peer scheduler.
+/// Delay between attempts to connect to a peer scheduler. A judgment: no longer than Raft's default
+/// heartbeat interval, so that a restarted follower hears from the leader before it starts an
+/// election.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// A report on the delivery of Raft messages to a peer scheduler, with the peer's Raft ID.

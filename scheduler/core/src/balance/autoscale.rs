@@ -16,12 +16,13 @@ use crate::state::State;
 /// 30-second usage window includes its startup.
 const WARM_UP_MS: u64 = 60_000;
 /// Time since its start after which a task's CPU usage counts for autoscaling, even if overload
-/// makes its readiness flap.
+/// makes its readiness flap. Kubernetes' CPU initialization period has the same default.
 const STARTUP_MAX_MS: u64 = 300_000;
 /// Cap on one task's CPU usage, as a multiple of the autoscaling target, so that one runaway task
 /// or malicious node can't scale a service on its own.
 const TASK_USAGE_FACTOR_MAX: u64 = 4;
 /// How far the mean CPU usage may deviate from the autoscaling target without scaling, in percent.
+/// Kubernetes' HorizontalPodAutoscaler has the same default.
 const TOLERANCE_PERCENT: u64 = 10;
 
 /// Autoscaler state: tracks each workload's scale-down delay. The delay restarts when the leader

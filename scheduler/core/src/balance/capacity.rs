@@ -15,11 +15,14 @@ use crate::plan::{by_priority, tasks_to_place};
 use crate::state::State;
 
 /// Maximum number of pending tasks examined in one balancing round, both per workload and in total.
+/// A judgment: more would place a backlog in fewer rounds, but make each round longer.
 const PENDING_TASKS_MAX: usize = 16;
-/// Number of candidate nodes tried for one pending task.
+/// Number of candidate nodes tried for one pending task. A judgment: more might find cheaper
+/// victims, but each try copies the planner.
 const NODES_TRIED: usize = 8;
 /// How long a task must be pending before it preempts others. A node may recover or a migration
-/// become possible in the meantime.
+/// become possible in the meantime. A judgment, between the pending task's wait and a needless loss
+/// of its victims' memory.
 const PREEMPTION_DELAY_MS: u64 = 20_000;
 /// How long a task must be pending before it preempts others, if one balancing round can't try all
 /// candidate nodes.

@@ -15,7 +15,8 @@ use crate::place::{Constraints, Horizon};
 use crate::state::has_stopped;
 
 /// The fixed cost that consolidation charges for keeping a node in use, as a fraction of the node's
-/// cores.
+/// cores. A higher rent empties more nodes, and accepts more contention on the others. `make
+/// replay` shows both (docs/load-balancing.md).
 const NODE_RENT: f32 = 0.04;
 /// Hysteresis for consolidation: the utilization at which a node counts as contended
 /// ([`COST_KNEE`]) is lowered by this much for nodes that receive an emptied node's tasks, so that
@@ -24,7 +25,8 @@ const KNEE_MARGIN: f32 = 0.2;
 /// How long an emptied node is expected to stay empty (four hours), as a multiple of the period
 /// within which a migration must normally repay its cost.
 const EMPTY_PAYBACK_PERIODS: f32 = 24.0;
-/// Minimum length of usage history that a task needs before it is migrated to consolidate nodes.
+/// Minimum length of usage history that a task needs before it is migrated to consolidate nodes. A
+/// judgment: consolidation is never urgent, so it waits longer than relief does.
 const MEASURED_MIN_MS: u64 = 300_000;
 /// Number of nodes that one balancing round tries to empty.
 const NODES_TRIED: usize = 3;

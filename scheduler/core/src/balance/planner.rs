@@ -23,19 +23,21 @@ use crate::place::{
 use crate::state::State;
 
 /// Maximum number of planned or in-progress migrations per node. The balancer waits to see their
-/// effect before it plans more.
+/// effect before it plans more. A judgment: more would relieve a node sooner, but on older
+/// measurements.
 const MIGRATIONS_PER_NODE_MAX: u32 = 4;
 /// Number of nodes that one pass of the balancer may examine. Bounds the duration of a balancing
-/// round in a large cluster.
+/// round in a large cluster. A judgment: a pass that runs out goes on elsewhere in the next round.
 pub(super) const SEARCH_BUDGET: usize = 15_000;
 /// Maximum number of tasks reported to the user as worth migrating but unable to migrate.
 const BLOCKED_MAX: usize = 10;
 
 /// Payback period: the CPU contention that a migration saves must outweigh the migration's own cost
-/// within this many seconds.
+/// within this many seconds. A longer period migrates more often, for smaller gains.
 const PAYBACK_S: f32 = 600.0;
 /// Base cost that the balancer assumes for any migration, in core-seconds. More is added per second
-/// of freeze time and per GiB of memory.
+/// of freeze time and per GiB of memory. These prices are no measurements. Like the rest of the
+/// cost model, they were tuned with `make replay` on the traces in docs/load-balancing.md.
 const FIXED_PRICE: f32 = 34.0;
 const PRICE_PER_FROZEN_S: f32 = 10.0;
 const PRICE_PER_GIB: f32 = 5.0;

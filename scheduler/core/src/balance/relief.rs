@@ -13,7 +13,8 @@ use crate::load::{Demand, NodeLoad};
 use crate::place::{Constraints, Horizon, mebibytes};
 
 /// Number of a node's tasks considered for migration. Each is compared against
-/// [`TARGET_BATCH_SIZE`] nodes at a time, least loaded first.
+/// [`TARGET_BATCH_SIZE`] nodes at a time, least loaded first. Both are judgments: larger values
+/// find better pairs, but use up a round's search budget sooner.
 const CANDIDATE_TASKS: usize = 12;
 const TARGET_BATCH_SIZE: usize = 16;
 /// Maximum number of migration target nodes searched when placement rules or resource reservations

@@ -15,7 +15,8 @@ use crate::refusal::PlacementBlocker;
 use crate::state::State;
 
 /// Number of recent migrations at which a task is no longer migrated for a soft placement rule,
-/// such as a preferred node or spread.
+/// such as a preferred node or spread. A judgment, and lower than the planner's limit, so that a
+/// task can still migrate for a better reason.
 const RECENT_MIGRATIONS_MAX: f32 = 2.5;
 
 pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {

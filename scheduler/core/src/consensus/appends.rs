@@ -6,7 +6,8 @@
 
 use raft::prelude::{Message, MessageType};
 
-/// The entries of one message have at most this size, unless there is only one.
+/// The entries of one message have at most this size, unless there is only one. etcd has the same
+/// limit.
 pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// Keeps the order of the messages to each follower.

@@ -8,7 +8,8 @@ use super::{FatalError, RaftReplica, SubmitError};
 use crate::command::{Command, Op};
 use crate::membership::{Members, MembershipChange};
 
-/// A learner is promoted once it lacks at most this many committed entries.
+/// A learner is promoted once it lacks at most this many committed entries. A judgment: under
+/// steady writes a learner always lacks a few, but a voter that lacks many may delay commits.
 const PROMOTION_LAG_MAX: u64 = 100;
 
 pub(super) fn conf_state(members: &Members) -> ConfState {

@@ -14,7 +14,9 @@ use super::ClusterSnapshot;
 use super::transfer::{LinkRates, TransferEstimate, finished, transfer_time};
 use crate::state::State;
 
-/// What a migration takes of the drain's time besides its transfer, with several at once.
+/// What a migration takes of the drain's time besides its transfer, with several at once. An
+/// estimate: too low a value misses the deadline, and too high a one declares tasks late that would
+/// have fit.
 const OVERHEAD: Duration = Duration::from_millis(500);
 /// A task that takes longer to transfer gets the network for itself, or none of the large ones
 /// might finish.

@@ -10,7 +10,8 @@ use crate::state::State;
 /// The assumed transfer rate until a large migration has measured it, in bytes per second: 1
 /// Gbit/s.
 const DEFAULT_RATE: u64 = 110_000_000;
-/// The size from which a migration's duration says something about the rate.
+/// The size from which a migration's duration says something about the rate. A judgment: at the
+/// default rate, this takes over half a second.
 const MEASURABLE_BYTES: u64 = 64 << 20;
 /// How many times faster than sending a volume it is assumed to be to compare it with a base.
 const BASE_SPEEDUP: u64 = 4;

@@ -12,7 +12,8 @@ use crate::state::State;
 /// How long a migration's target node has, after the source node is lost, to report that it
 /// received all data.
 const SOURCE_LOST_MAX_MS: u64 = 20_000;
-/// How often a migration's progress is written to the Raft log.
+/// How often a migration's progress is written to the Raft log. A judgment: a tenth of the default
+/// stall timeout, and one log entry per migration each time.
 const EXTENSION_INTERVAL_MS: u64 = 60_000;
 /// Later pre-copy rounds are no progress: the task changes its data about as fast as it is sent.
 const PROGRESSING_ROUNDS_MAX: u32 = 8;

@@ -21,8 +21,11 @@ use crate::place::{
 use crate::refusal::Refusal;
 use crate::state::{MigrationTrigger, State};
 
-/// Number of concurrent migrations of a drain with a deadline.
+/// Number of concurrent migrations of a drain with a deadline. A judgment: more would overlap the
+/// fixed costs of small tasks better, but they all share the node's link and CPUs.
 pub(super) const DEADLINE_MIGRATIONS: u8 = 4;
+/// Delay before a drain with a deadline retries a failed migration. Short, because time is running
+/// out.
 const DEADLINE_RETRY_MS: u64 = 1000;
 /// For how long a failed migration confirms a blocker.
 const CONFIRMED_MS: u64 = 60_000;

@@ -22,8 +22,10 @@ use crate::volume_replication::VolumeGroup;
 /// How long a probe must fail before tasks leave. Other nodes may be about to report the same.
 const FAULT_DELAY_MS: u64 = 10_000;
 /// How long it must fail before a task that hasn't migrated is restarted, unless its lease is
-/// longer.
+/// longer. A judgment, between the task's outage and the loss of its memory to a fault that would
+/// have passed.
 const RESTART_DELAY_MS: u64 = 60_000;
+/// As many as a node migrates at once by default.
 const EVICTIONS_PER_NODE_MAX: usize = 2;
 /// Smaller volumes don't relieve a disk.
 const RELIEVING_BYTES_MIN: u64 = 256 << 20;

@@ -5,6 +5,8 @@ use dray_model::{Node, Task};
 
 use super::State;
 
+/// Number of nodes from which the share of failing probes is estimated. A judgment: placement asks
+/// often, so it can't visit all nodes of a large cluster.
 const SAMPLE_NODES: usize = 64;
 
 impl State {

@@ -16,10 +16,12 @@ use imbl::OrdMap;
 use super::StateTables;
 use crate::hash::digest;
 
-/// Number of nodes that store each container image, if the cluster has that many.
+/// Number of nodes that store each container image, if the cluster has that many. An image then
+/// survives the loss of any two nodes.
 pub const IMAGE_COPIES: usize = 3;
 
-/// Number of nodes that store each checkpoint, if the cluster has that many.
+/// Number of nodes that store each checkpoint, if the cluster has that many. A checkpoint then
+/// survives the loss of its task's node.
 pub const CHECKPOINT_COPIES: usize = 2;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

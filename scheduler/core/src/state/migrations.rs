@@ -7,7 +7,8 @@ use dray_model::{Migration, MigrationReason};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-/// Number of finished migrations retained.
+/// Number of finished migrations retained. A judgment, between the history that users see and the
+/// size of each snapshot.
 pub const FINISHED_MIGRATIONS_KEPT: usize = 200;
 
 /// The table of in-progress and recently finished migrations.

@@ -24,7 +24,8 @@ pub struct Reservation {
     pub(crate) weight: ResourceAmounts,
 }
 
-/// Default CPU and memory used for scoring a task that requests none.
+/// Default CPU and memory used for scoring a task that requests none. The CPU is kube-scheduler's
+/// default for that purpose; the memory is a judgment.
 const DEFAULT_SCORING_REQUESTS: ResourceAmounts =
     ResourceAmounts { cpu_millis: 100, memory_bytes: 64 << 20, pids: 0, disk_bytes: 0 };
 
