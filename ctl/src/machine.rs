@@ -212,7 +212,8 @@ impl Machine {
         }
 
         let script = "export DEBIAN_FRONTEND=noninteractive
-            install() { apt-get -qq --yes -o DPkg::Lock::Timeout=120 --no-install-recommends install ./*.deb >&2; }
+            install() { apt-get -qq --yes -o DPkg::Lock::Timeout=120 \
+                --no-install-recommends install ./*.deb >&2; }
             install 2>/dev/null || { dpkg --configure -a >&2; apt-get -qq update >&2; install; }";
         self.shell.run_with_files(script, files).await.map(drop)
     }

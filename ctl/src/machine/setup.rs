@@ -121,9 +121,9 @@ impl<'a> Setup<'a> {
             joined = self.call(token, &key, None).await;
         }
 
-        let JoinResponse { schedulers, credentials, labels, scheduler, encrypted, common_settings } =
-            joined?;
-        let renewal = credentials.context("the cluster sent no certificate")?;
+        let joined = joined?;
+        let JoinResponse { schedulers, labels, scheduler, encrypted, common_settings, .. } = joined;
+        let renewal = joined.credentials.context("the cluster sent no certificate")?;
         let credentials = Credentials::new(&renewal.roots, &renewal.certificate, &key.text())?;
         credentials.renew(&renewal)?;
         credentials.save(&files)?;

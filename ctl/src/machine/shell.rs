@@ -121,7 +121,8 @@ impl Shell {
         }
 
         // apt reads packages as another user.
-        let enter = "dir=$(mktemp -d /var/tmp/dray.XXXXXX); trap 'rm -rf \"$dir\"' EXIT; trap 'exit 1' HUP INT PIPE TERM
+        let enter = "dir=$(mktemp -d /var/tmp/dray.XXXXXX); trap 'rm -rf \"$dir\"' EXIT
+            trap 'exit 1' HUP INT PIPE TERM
             cd \"$dir\"; tar -xmo; chmod 755 .";
         self.run(&format!("{enter}\n{script}"), &archive.into_inner()?).await
     }

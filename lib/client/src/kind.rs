@@ -17,6 +17,8 @@ type RpcResult<T> = Result<Response<T>, Status>;
 /// A message of a watch: what happened, to which object, and the log index to resume after.
 pub(crate) type WatchMessage<T> = (wire::WatchEventType, Option<T>, u64);
 
+pub(crate) type Messages<T> = BoxStream<'static, Result<WatchMessage<T>, Status>>;
+
 /// Selects the objects to list or watch. The default selects all.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selection {
@@ -67,7 +69,7 @@ pub trait Kind: Object {
         channel: Channel,
         selection: Selection,
         after_index: u64,
-    ) -> impl Future<Output = RpcResult<BoxStream<'static, Result<WatchMessage<Self>, Status>>>> + Send;
+    ) -> impl Future<Output = RpcResult<Messages<Self>>> + Send;
 }
 
 macro_rules! kind {
@@ -101,7 +103,7 @@ macro_rules! kind {
                 channel: Channel,
                 selection: Selection,
                 after_index: u64,
-            ) -> RpcResult<BoxStream<'static, Result<WatchMessage<Self>, Status>>> {
+            ) -> RpcResult<Messages<Self>> {
                 let request = wire::$Watch {
                     label_selector: selection.labels,
                     filter: selection.filter,

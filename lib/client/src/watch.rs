@@ -8,14 +8,12 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use dray_proto::v1::WatchEventType;
-use futures::stream::{BoxStream, TryStreamExt};
+use futures::stream::TryStreamExt;
 use tonic::{Code, Status};
 
 use crate::client::{ATTEMPT_TIMEOUT, Client, RetryPolicy};
 use crate::error::CallError;
-use crate::kind::{Kind, Selection, WatchMessage};
-
-type Messages<T> = BoxStream<'static, Result<WatchMessage<T>, Status>>;
+use crate::kind::{Kind, Messages, Selection, WatchMessage};
 
 /// Delay before reopening a broken watch stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);

@@ -34,7 +34,7 @@ use dray_model::node_probe::NodeProbe;
 use dray_model::placement::{Affinity, CountedResources, TopologySpread};
 use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
-use dray_model::{Liveness, Migration, MigrationPhase, Node, Task, VolumeId};
+use dray_model::{Liveness, MigrationPhase, Node, Task, VolumeId};
 pub use migration::{
     FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets,
 };

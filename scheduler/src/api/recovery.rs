@@ -162,8 +162,8 @@ impl Api {
         for (address, has_data) in others.iter().zip(answers) {
             if has_data {
                 return Err(Reason::RecoveryRefused.status(format!(
-                    "the scheduler at {address} still has the cluster's data, which is newer than a \
-                     backup; add this scheduler to it, after `clusterctl cluster recover` if its \
+                    "the scheduler at {address} still has the cluster's data, which is newer than \
+                     a backup; add this scheduler to it, after `clusterctl cluster recover` if its \
                      quorum is lost"
                 )));
             }

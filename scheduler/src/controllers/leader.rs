@@ -46,8 +46,8 @@ const POST_ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum interval between load balancing rounds. Large clusters use a longer one, so that
 /// balancing takes only a small share of the leader's time.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(2);
-/// After a balancing round, the balancer idles for this many times the round's duration. It thus
-/// takes at most one percent of the leader's time.
+/// The next balancing round starts after this many times the last one's duration, but within five
+/// intervals. Balancing thus takes about one percent of the leader's time.
 const BALANCE_IDLE_FACTOR: u32 = 100;
 
 /// Maximum number of commands per reconciliation pass: few enough to apply within a heartbeat, and

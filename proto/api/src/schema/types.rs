@@ -219,7 +219,7 @@ fn canonical(scalar: &Kind) -> Value {
 
 /// Dray reads every scalar from its text, so YAML's idea of its type doesn't matter.
 fn accepted(scalar: &Kind) -> Value {
-    let or_text = |pattern: &str| json!({ "anyOf": [canonical(scalar), { "type": "string", "pattern": pattern }] });
+    let or_text = |pattern: &str| json!({ "anyOf": [canonical(scalar), text_matching(pattern)] });
     match scalar {
         Kind::String => json!({ "type": ["string", "number", "boolean"] }),
         Kind::Bytes => {
@@ -233,6 +233,10 @@ fn accepted(scalar: &Kind) -> Value {
         }
         _ => json!({ "type": "string" }),
     }
+}
+
+fn text_matching(pattern: &str) -> Value {
+    json!({ "type": "string", "pattern": pattern })
 }
 
 /// Returns a schema for each pair of fields that exclude each other, which matches if both are set.

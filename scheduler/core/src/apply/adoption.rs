@@ -109,7 +109,7 @@ fn mentioned_nodes(assignment: &Assignment) -> Vec<&NodeName> {
 
 impl<'a> Adoption<'a> {
     fn new(old: &'a State) -> Adoption<'a> {
-        let mut reports = BTreeMap::new();
+        let mut reports: BTreeMap<&NodeName, &Assignment> = BTreeMap::new();
         if let Some(hold) = old.identity().hold() {
             reports.extend(hold.reports.iter().map(|(node, report)| (node, &report.assignment)));
         }

@@ -9,7 +9,7 @@ use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadKind, WorkloadS
 use dray_model::update::RevisionOrigin;
 use dray_model::validate::{Violation, violations};
 use dray_model::volume::PROJECT_LABEL;
-use dray_model::{Node, Volume, Workload};
+use dray_model::{Volume, Workload};
 
 use super::checkpoints::forget_failed;
 use super::daemons::{assign_slots, reassign_slots_of};

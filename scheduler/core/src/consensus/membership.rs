@@ -59,7 +59,7 @@ impl RaftReplica {
         Ok(())
     }
 
-    /// Returns how far a member's log matches the leader's, if the leader is streaming entries to it.
+    /// Returns how far a member's log matches the leader's, if the leader streams entries to it.
     fn replicated_index(&self, id: u64) -> Option<u64> {
         let progress = self.raw.raft.prs().get(id)?;
         if progress.state == ProgressState::Replicate { Some(progress.matched) } else { None }

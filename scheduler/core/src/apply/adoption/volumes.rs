@@ -119,7 +119,7 @@ impl<'a> Adoption<'a> {
         let Some(hold) = self.old.identity().hold() else { return all };
         let logged = self.old.volumes();
 
-        let mut logged_copies = BTreeSet::new();
+        let mut logged_copies: BTreeSet<&VolumeDir> = BTreeSet::new();
         for volume in logged.records().values() {
             logged_copies.extend(volume.replicas().map(|replica| &replica.dir));
             logged_copies.extend(volume.bases.iter().map(|base| &base.dir));

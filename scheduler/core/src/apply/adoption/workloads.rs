@@ -265,8 +265,8 @@ impl<'a> Adoption<'a> {
         self.adopt_daemon_slots(claims);
     }
 
-    /// Drops the unused templates beyond a workload's revision. A later revision would otherwise get
-    /// such a template instead of its own.
+    /// Drops the unused templates beyond a workload's revision. A later revision would otherwise
+    /// get such a template instead of its own.
     fn drop_later_templates(&mut self, workload: &Workload) {
         let tasks = self.new.tasks.range(TaskId::all_of(&workload.name));
         let used: BTreeSet<u64> = tasks.map(|(_, task)| task.revision).collect();
