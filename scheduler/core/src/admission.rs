@@ -64,11 +64,10 @@ impl Admission {
     /// per lease duration, on followers too.
     pub fn observe(&mut self, state: &State, has_leader: bool, now_ms: u64) {
         // A gap of up to half a lease is too short for a restore from backup.
-        if self
-            .leader_known_ms
-            .take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2)
-            .is_some()
+        if let Some((_, until_ms)) = self.leader_known_ms
+            && now_ms - until_ms > self.lease_ms / 2
         {
+            self.leader_known_ms = None;
             self.is_trusted = false;
         }
 

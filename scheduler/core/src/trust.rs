@@ -271,10 +271,13 @@ impl Enrollment {
             return None;
         }
 
+        let addresses = if other_address.is_some() {
+            Some((machine.peer_address, machine.underlay_ip))
+        } else {
+            None
+        };
         Some(UnapprovedClaims {
-            addresses: other_address
-                .is_some()
-                .then_some((machine.peer_address, machine.underlay_ip)),
+            addresses,
             labels_or_capacity: !others.is_empty(),
             text: other_address.into_iter().chain(others).collect::<Vec<_>>().join(", "),
         })
@@ -328,27 +331,34 @@ impl Machine {
     fn excess(&self, allowed: &Machine) -> Vec<String> {
         let own = self.capacity;
         let most = allowed.capacity;
-        let disk = if own.disk_bytes == u64::MAX {
-            "unlimited".into()
-        } else {
-            MemoryBytes(own.disk_bytes).to_string()
-        };
 
-        let amounts = [
-            (own.cpu_millis, most.cpu_millis, format!("{} CPU", CpuMillis(own.cpu_millis))),
-            (
-                own.memory_bytes,
-                most.memory_bytes,
-                format!("{} memory", MemoryBytes(own.memory_bytes)),
-            ),
-            (own.pids, most.pids, format!("{} processes", own.pids)),
-            (own.disk_bytes, most.disk_bytes, format!("{disk} disk")),
-        ];
+        let mut excess = Vec::new();
+        if exceeds(own.cpu_millis, most.cpu_millis) {
+            excess.push(format!("{} CPU", CpuMillis(own.cpu_millis)));
+        }
+        if exceeds(own.memory_bytes, most.memory_bytes) {
+            excess.push(format!("{} memory", MemoryBytes(own.memory_bytes)));
+        }
+        if exceeds(own.pids, most.pids) {
+            excess.push(format!("{} processes", own.pids));
+        }
+        if exceeds(own.disk_bytes, most.disk_bytes) {
+            excess.push(match own.disk_bytes {
+                u64::MAX => "unlimited disk".into(),
+                bytes => format!("{} disk", MemoryBytes(bytes)),
+            });
+        }
 
-        let most_of = |name| allowed.counted.get(name).copied().unwrap_or(0);
-        let counted =
-            self.counted.iter().map(|(name, own)| (*own, most_of(name), format!("{own} {name}")));
-        let exceeds = |(own, most, _): &(u64, u64, String)| *own > most.saturating_add(most / 20);
-        amounts.into_iter().chain(counted).filter(exceeds).map(|(_, _, text)| text).collect()
+        for (name, &count) in &self.counted {
+            if exceeds(count, allowed.counted.get(name).copied().unwrap_or(0)) {
+                excess.push(format!("{count} {name}"));
+            }
+        }
+
+        excess
     }
+}
+
+fn exceeds(claimed: u64, allowed: u64) -> bool {
+    claimed > allowed.saturating_add(allowed / 20)
 }

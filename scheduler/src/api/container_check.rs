@@ -113,7 +113,11 @@ fn prepare_check(
     let is_known = state
         .workload(name)
         .is_some_and(|workload| workload.spec.template.containers.contains(container));
-    let image = state.image(&container.image).filter(|_| !is_known)?;
+    if is_known {
+        return None;
+    }
+
+    let image = state.image(&container.image)?;
     let holders = image.holders.iter().filter_map(|holder| state.node(holder));
     // Skip hollow nodes: they report no kernel, and nothing listens at their address.
     let able = holders.filter(|node| node.is_ready() && !node.info.capabilities.kernel.is_empty());

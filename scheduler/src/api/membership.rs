@@ -37,7 +37,10 @@ impl Api {
             .cluster
             .other_cluster()
             .map(|id| format!("cluster {id} has contacted this scheduler"));
-        if let Some(sign) = node.or(scheduler).filter(|_| created && !request.force) {
+        if created
+            && !request.force
+            && let Some(sign) = node.or(scheduler)
+        {
             return Err(Reason::BootstrapRefused.status(format!(
                 "{sign}. Check that the schedulers' disks are mounted and see docs/recovery.md; \
                  --force bootstraps a new cluster, which the nodes of the old one will not join"

@@ -84,8 +84,9 @@ async fn back_up(
     data_dir: &Path,
     copied: &mut Option<PathBuf>,
 ) -> Result<()> {
-    let owned = (cluster.clone(), settings.clone());
-    spawn_blocking(move || write_if_due(&owned.0, &owned.1)).await??;
+    let own_cluster = cluster.clone();
+    let own_settings = settings.clone();
+    spawn_blocking(move || write_if_due(&own_cluster, &own_settings)).await??;
 
     if let Some(command) = &settings.copy_command
         && let Some((_, newest)) = list(&settings.dir, &prefix(cluster))?.pop()

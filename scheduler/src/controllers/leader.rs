@@ -141,7 +141,8 @@ impl Leader {
 
             // Balancing needs an up-to-date state, so a round runs only when no other steps are
             // pending, or when it is overdue.
-            if next_round + BALANCE_INTERVAL * u32::from(!steps.is_empty()) <= started {
+            let due = if steps.is_empty() { next_round } else { next_round + BALANCE_INTERVAL };
+            if due <= started {
                 let round_started = Instant::now();
                 steps.extend(self.balance(&mut balancer, &mut planning));
                 let idle = round_started.elapsed() * BALANCE_IDLE_FACTOR;
@@ -241,7 +242,9 @@ impl Leader {
     /// any took effect. If none did, replanning at once is pointless, because the same commands
     /// would be rejected again.
     async fn propose(&self, steps: Vec<PlanStep>) -> bool {
-        steps.iter().for_each(|step| tracing::debug!(op = ?step.op, reason = step.reason, "plan"));
+        for step in &steps {
+            tracing::debug!(op = ?step.op, reason = step.reason, "plan");
+        }
         let proposals = batch_steps(steps).into_iter().map(|op| async move {
             match self.cluster.propose_as_leader(op).await {
                 Ok(Reply::Batch { done }) => done > 0,

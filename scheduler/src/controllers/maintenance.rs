@@ -146,30 +146,29 @@ impl MaintenanceController {
 
     /// Returns a drained task whose floating IP its new node hasn't acquired yet.
     async fn unacquired<'a>(&self, state: &'a State, running: &Maintenance) -> Option<&'a TaskId> {
-        let tasks = running
-            .drained
-            .iter()
-            .filter_map(|id| state.task(id))
-            .filter(|task| task.floating_ip.is_some());
-
-        for (task, node) in tasks
-            .filter(|task| task.observed.is_ready())
-            .filter_map(|task| Some((task, state.node_of(task)?)))
-        {
-            let ask = async {
-                let mut agent = self.agents.peer_client(&node.name, node.info.peer_address).ok()?;
-                try_call(
-                    AGENT_TIMEOUT,
-                    agent.has_floating_ip(HasFloatingIpRequest { task: task.id.to_string() }),
-                )
-                .await
-            };
-            if !ask.await.is_some_and(|answer| answer.acquired) {
+        for id in &running.drained {
+            if let Some(task) = state.task(id)
+                && task.floating_ip.is_some()
+                && task.observed.is_ready()
+                && let Some(node) = state.node_of(task)
+                && !self.has_floating_ip(node, id).await
+            {
                 return Some(&task.id);
             }
         }
 
         None
+    }
+
+    /// Whether a node confirms that it has acquired a task's floating IP.
+    async fn has_floating_ip(&self, node: &Node, task: &TaskId) -> bool {
+        let Ok(mut agent) = self.agents.peer_client(&node.name, node.info.peer_address) else {
+            return false;
+        };
+
+        let request = HasFloatingIpRequest { task: task.to_string() };
+        let response = try_call(AGENT_TIMEOUT, agent.has_floating_ip(request)).await;
+        response.is_some_and(|response| response.acquired)
     }
 }
 

@@ -203,13 +203,11 @@ async fn run(
                     && (origin.count_anonymous_response()
                         || opened.elapsed() > ANONYMOUS_LIFETIME / 2)
                 {
-                    match version {
-                        Version::HTTP_2 => end.cancel(),
-                        _ => drop(
-                            response
-                                .headers_mut()
-                                .insert(header::CONNECTION, HeaderValue::from_static("close")),
-                        ),
+                    if version == Version::HTTP_2 {
+                        end.cancel();
+                    } else {
+                        let close = HeaderValue::from_static("close");
+                        response.headers_mut().insert(header::CONNECTION, close);
                     }
                 }
 

@@ -177,11 +177,15 @@ impl<'a> Adoption<'a> {
         if known.is_none() {
             let is_taken =
                 self.new.nodes.values().any(|other| other.overlay_ip == settings.overlay_ip);
-            (!is_taken && self.new.addresses.claim(settings.overlay_ip)).then_some(())?;
+            if is_taken || !self.new.addresses.claim(settings.overlay_ip) {
+                return None;
+            }
         }
 
-        let new = || Node::new(name.clone(), report.info.clone(), settings.overlay_ip, now_ms);
-        let base = known.cloned().unwrap_or_else(new);
+        let base = match known {
+            Some(known) => known.clone(),
+            None => Node::new(name.clone(), report.info.clone(), settings.overlay_ip, now_ms),
+        };
         let mut node = Node {
             info: report.info.clone(),
             // The tasks of a lost node would be placed a second time.

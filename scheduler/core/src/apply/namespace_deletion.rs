@@ -22,19 +22,8 @@ pub(super) fn delete(state: &mut State, object: StoredObject) -> OpResult {
         return Err(Refusal::invalid("name", "the default namespace can't be deleted"));
     }
 
-    let volumes = state.volumes_in(&name).map(|volume| format!("volume/{}", volume.id));
-    let checkpoints = state
-        .checkpoints()
-        .values()
-        .filter(|one| !one.deleted && one.phase != CheckpointPhase::Failed);
-    let checkpoints = checkpoints.filter(|one| one.name.namespace() == name);
-    let mut data: Vec<String> =
-        volumes.chain(checkpoints.map(|one| format!("checkpoint/{}", one.name))).collect();
-
-    if !data.is_empty() {
-        let more = data.split_off(data.len().min(3)).len();
-        data.extend((more > 0).then(|| format!("{more} more")));
-        return Err(Refusal::NamespaceHasData { name, data: data.join(", ") });
+    if let Some(data) = describe_data(state, &name) {
+        return Err(Refusal::NamespaceHasData { name, data });
     }
 
     if !object.deleting {
@@ -42,14 +31,34 @@ pub(super) fn delete(state: &mut State, object: StoredObject) -> OpResult {
         state.info(&key, "Deleting", "deleting all objects in the namespace");
     }
 
-    for workload in
-        state.workloads_in(&name).map(|workload| workload.name.clone()).collect::<Vec<_>>()
-    {
+    let inside: Vec<_> = state.workloads_in(&name).map(|workload| workload.name.clone()).collect();
+    for workload in inside {
         workloads::delete(state, &workload, false)?;
     }
 
     finish_deletion(state, &name);
     Ok(Reply::Done)
+}
+
+/// Names the first few of a namespace's volumes and checkpoints, if it has any.
+fn describe_data(state: &State, name: &str) -> Option<String> {
+    const NAMED_MAX: usize = 3;
+
+    let mut data: Vec<String> =
+        state.volumes_in(name).map(|volume| format!("volume/{}", volume.id)).collect();
+    for checkpoint in state.checkpoints().values() {
+        let has_data = !checkpoint.deleted && checkpoint.phase != CheckpointPhase::Failed;
+        if has_data && checkpoint.name.namespace() == name {
+            data.push(format!("checkpoint/{}", checkpoint.name));
+        }
+    }
+
+    if data.len() > NAMED_MAX {
+        let more = data.len() - NAMED_MAX;
+        data.truncate(NAMED_MAX);
+        data.push(format!("{more} more"));
+    }
+    if data.is_empty() { None } else { Some(data.join(", ")) }
 }
 
 /// Removes a deleted namespace once it has no workloads. Its secrets stay until then, for the tasks
@@ -61,18 +70,25 @@ pub(super) fn finish_deletion(state: &mut State, name: &str) {
         return;
     }
 
-    let is_inside =
-        |id: &&SecretId| id.kind != SecretKind::Registry && namespace::of(&id.name) == name;
-    for id in
-        state.secrets().map(|secret| &secret.id).filter(is_inside).cloned().collect::<Vec<_>>()
-    {
+    let secrets: Vec<SecretId> = state
+        .secrets()
+        .filter(|secret| {
+            secret.id.kind != SecretKind::Registry && namespace::of(&secret.id.name) == name
+        })
+        .map(|secret| secret.id.clone())
+        .collect();
+    for id in secrets {
         state.remove_secret(&id);
         state.info(&id.to_string(), "Deleted", "its namespace was deleted");
     }
 
-    let inside =
-        state.objects().iter().filter(|(_, object)| object.definition.namespace() == Some(name));
-    for key in inside.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+    let objects: Vec<String> = state
+        .objects()
+        .iter()
+        .filter(|(_, object)| object.definition.namespace() == Some(name))
+        .map(|(key, _)| key.clone())
+        .collect();
+    for key in objects {
         state.remove_object(&key);
         state.info(&key, "Deleted", format!("{key} was removed"));
     }

@@ -295,12 +295,16 @@ pub(super) fn record_warnings(
 ) -> OpResult {
     check_session(state, name, session)?;
     for AgentWarning { reason, message, task } in warnings {
-        let is_own =
-            |id: &&TaskId| state.task(id).is_some_and(|task| task.node.as_ref() == Some(name));
-        match (task, task.as_ref().filter(is_own)) {
-            (_, Some(own)) => state.warn(own, reason, message),
-            (Some(other), None) => state.warn(name, reason, format!("{other}: {message}")),
-            (None, None) => state.warn(name, reason, message),
+        let Some(id) = task else {
+            state.warn(name, reason, message);
+            continue;
+        };
+
+        // A node may only add events to its own tasks.
+        if state.task(id).is_some_and(|task| task.node.as_ref() == Some(name)) {
+            state.warn(id, reason, message);
+        } else {
+            state.warn(name, reason, format!("{id}: {message}"));
         }
     }
     Ok(Reply::Done)

@@ -97,8 +97,10 @@ pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> O
             .ok_or_else(|| Refusal::NothingToUndo { name: name.clone() })?,
     };
     let is_earlier = to != old.revision && old.revisions.contains_key(&to);
-    let template = state.template(name, to).cloned().filter(|_| is_earlier);
-    let template = template.ok_or_else(|| Refusal::NoSuchRevision { name: name.clone(), to })?;
+    let template = match state.template(name, to) {
+        Some(template) if is_earlier => template.clone(),
+        _ => return Err(Refusal::NoSuchRevision { name: name.clone(), to }),
+    };
     check_feasible(state, &template)?;
     roll_back(state, &old, (to, template), RevisionOrigin::Undo { to });
 

@@ -44,11 +44,9 @@ impl Autoscaler {
             let present = workload.spec.replicas;
             let is_above = present > policy.max_replicas;
 
-            let mut replicas = policy.clamp(if is_above {
-                present
-            } else {
-                desired_replicas(policy, present, &usage)
-            });
+            let desired =
+                if is_above { present } else { desired_replicas(policy, present, &usage) };
+            let mut replicas = policy.clamp(desired);
 
             // New tasks distort the usage, but surplus tasks may be what an update waits for.
             if workload.rollout.is_some() {
@@ -68,22 +66,7 @@ impl Autoscaler {
             }
 
             if replicas != present {
-                let total = cores(usage.iter().map(|millis| *millis as f32).sum::<f32>() / 1000.0);
-                let count = usage.len();
-                let target = policy.target_cpu;
-                let bound = if replicas == policy.max_replicas {
-                    " (maxReplicas)"
-                } else if replicas == policy.min_replicas {
-                    " (minReplicas)"
-                } else {
-                    ""
-                };
-
-                let tasks = if count == 1 { "task uses" } else { "tasks use" };
-                let reason = format!(
-                    "from {present} to {replicas} replicas{bound}: {count} {tasks} {total} \
-                     (target: {target} per task)"
-                );
+                let reason = describe_scaling(policy, present, replicas, &usage);
                 let name = workload.name.clone();
                 let etag = workload.etag.clone();
                 ops.push(Op::Autoscale { name, etag, replicas, reason });
@@ -92,6 +75,24 @@ impl Autoscaler {
 
         ops
     }
+}
+
+fn describe_scaling(policy: &Autoscaling, from: u32, to: u32, usage: &[u64]) -> String {
+    let bound = if to == policy.max_replicas {
+        " (maxReplicas)"
+    } else if to == policy.min_replicas {
+        " (minReplicas)"
+    } else {
+        ""
+    };
+
+    let count = usage.len();
+    let tasks = if count == 1 { "task uses" } else { "tasks use" };
+    let total = cores(usage.iter().map(|millis| *millis as f32).sum::<f32>() / 1000.0);
+    let target = policy.target_cpu;
+    format!(
+        "from {from} to {to} replicas{bound}: {count} {tasks} {total} (target: {target} per task)"
+    )
 }
 
 /// Returns the CPU usage, in millicores, of each task that has been ready, and is measured and

@@ -331,12 +331,13 @@ impl Constraints {
     /// lacks a topology spread rule's label ranks below all nodes that have it.
     pub(crate) fn fit(&self, snapshot: &ClusterSnapshot<'_>, node: &Node) -> SoftRuleScore {
         let labels = &node.info.labels;
-        let in_domain = |(rule, counts): &(TopologySpread, BTreeMap<String, u64>)| match labels
-            .get(&rule.key)
-        {
-            Some(value) => counts.get(value).copied().unwrap_or(0),
-            None => u32::MAX.into(),
-        };
+        let mut in_domains = 0;
+        for (rule, counts) in &self.domains {
+            in_domains += match labels.get(&rule.key) {
+                Some(value) => counts.get(value).copied().unwrap_or(0),
+                None => u64::from(u32::MAX),
+            };
+        }
 
         SoftRuleScore {
             unmet_preferences: self
@@ -345,7 +346,7 @@ impl Constraints {
                 .preferred()
                 .filter(|rule| !rule.selects(labels))
                 .count(),
-            in_domains: self.domains.iter().map(in_domain).sum(),
+            in_domains,
             siblings: self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures),
         }
     }

@@ -27,16 +27,14 @@ pub(crate) fn capacity_warning(
     for task in
         state.tasks_of(name).filter(|task| !state.is_vacant(task) && !state.has_exited(task))
     {
-        match task.node.as_ref().filter(|_| replaces) {
-            Some(node) => {
-                // The replacement task reuses the volumes on this node.
-                let own = ResourceAmounts {
-                    disk_bytes: needs.amounts.disk_bytes,
-                    ..state.needs(&task.id)
-                };
-                freed.entry(node).and_modify(|sum| *sum = sum.plus(own)).or_insert(own);
-            }
-            None => missing = missing.saturating_sub(1),
+        if replaces && let Some(node) = &task.node {
+            // The replacement task reuses the volumes on this node.
+            let own =
+                ResourceAmounts { disk_bytes: needs.amounts.disk_bytes, ..state.needs(&task.id) };
+            let sum = freed.entry(node).or_default();
+            *sum = sum.plus(own);
+        } else {
+            missing = missing.saturating_sub(1);
         }
     }
 

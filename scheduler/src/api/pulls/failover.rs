@@ -75,7 +75,10 @@ where
         self.remaining.pop_front();
 
         let error = agent_error(&status, &node);
-        let Some((next, _)) = self.remaining.front().filter(|_| is_node_failure(&status)) else {
+        if !is_node_failure(&status) {
+            return Err(error);
+        }
+        let Some((next, _)) = self.remaining.front() else {
             return Err(error);
         };
 
@@ -84,10 +87,8 @@ where
             Some(cause) => format!("{node}: {cause}"),
             None => error.message().to_owned(),
         };
-        Ok(Some((
-            node,
-            NodeImageEvent { event: Some(Event::Note(format!("{cause}; trying {next}"))) },
-        )))
+        let note = Event::Note(format!("{cause}; trying {next}"));
+        Ok(Some((node, NodeImageEvent { event: Some(note) })))
     }
 
     async fn receive(
