@@ -390,13 +390,13 @@ impl<'a> Departures<'a> {
 
     /// Compares the end of a drain with its first plan.
     fn outcome(&self, plan: &DrainNodeResponse, end: DrainEnd) -> DrainOutcome {
-        let is_lost = |task: &&String| {
-            end.is_node_lost
-                && !self.migrated.contains(*task)
-                && end.blocked.iter().all(|blocked| blocked.task != **task)
-        };
-
-        let lost = plan.migrating.iter().filter(is_lost).cloned().collect();
+        let mut lost = Vec::new();
+        for task in &plan.migrating {
+            let is_blocked = end.blocked.iter().any(|blocked| blocked.task == *task);
+            if end.is_node_lost && !is_blocked && !self.migrated.contains(task) {
+                lost.push(task.clone());
+            }
+        }
         DrainOutcome { remaining: end.blocked, lost }
     }
 }

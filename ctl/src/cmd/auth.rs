@@ -115,28 +115,31 @@ fn show(identity: &Identity, format: Format, out: &mut Printer) -> anyhow::Resul
 /// Finds the call that the words spell, ignoring case and a plural. One word may also be the start
 /// of only one call.
 fn find_call(words: &[String]) -> Result<(&'static str, Right), UsageError> {
-    let key = |text: &str| {
-        text.to_ascii_lowercase().replace(['-', '_'], "").trim_end_matches('s').to_owned()
-    };
-    let wanted = key(&words.concat());
+    let wanted = normalized(&words.concat());
     let similar: Vec<_> =
-        access::calls().filter(|(call, _)| key(call).starts_with(&wanted)).collect();
-    let exact = similar.iter().find(|(call, _)| key(call) == wanted);
+        access::calls().filter(|(call, _)| normalized(call).starts_with(&wanted)).collect();
+    if let Some(exact) = similar.iter().find(|(call, _)| normalized(call) == wanted) {
+        return Ok(*exact);
+    }
+    if let [only] = similar[..] {
+        return Ok(only);
+    }
 
-    exact.or(similar.first().filter(|_| similar.len() == 1)).copied().ok_or_else(|| {
-        let last = words.last().map(|word| key(word)).unwrap_or_default();
-        let related: Vec<_> = access::calls()
-            .map(|(call, _)| call)
-            .filter(|call| key(call).contains(&last))
-            .collect();
+    let last = words.last().map(|word| normalized(word)).unwrap_or_default();
+    let related: Vec<_> = access::calls()
+        .map(|(call, _)| call)
+        .filter(|call| normalized(call).contains(&last))
+        .collect();
+    let hint = if related.is_empty() {
+        "see docs/api-reference.md".into()
+    } else {
+        format!("try {}", related.join(", "))
+    };
+    Err(UsageError(format!("{:?} doesn't name one API call; {hint}", words.join(" "))))
+}
 
-        let hint = if related.is_empty() {
-            "see docs/api-reference.md".into()
-        } else {
-            format!("try {}", related.join(", "))
-        };
-        UsageError(format!("{:?} doesn't name one API call; {hint}", words.join(" ")))
-    })
+fn normalized(call: &str) -> String {
+    call.to_ascii_lowercase().replace(['-', '_'], "").trim_end_matches('s').to_owned()
 }
 
 #[cfg(test)]

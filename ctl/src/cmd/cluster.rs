@@ -40,8 +40,8 @@ const BOOTSTRAP_HELP: &str = "\
 Examples:
   clusterctl cluster bootstrap
 
-`clusterctl cluster init` does this for you. A scheduler waits for it because an empty data directory
-could also mean a replaced disk. Running it again has no effect.";
+`clusterctl cluster init` does this for you. A scheduler waits for it because an empty data
+directory could also mean a replaced disk. Running it again has no effect.";
 
 #[derive(Debug, Subcommand)]
 enum Command {

@@ -32,7 +32,8 @@ Examples:
   clusterctl uncordon node-1
 
 Uncordoning a node also cancels its drain. Tasks that were migrated away do not automatically
-return, but the balancer migrates tasks to the node if that relieves contention or improves spread.";
+return, but the balancer migrates tasks to the node if that relieves contention or improves
+spread.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = UNCORDON_EXAMPLES)]

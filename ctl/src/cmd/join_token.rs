@@ -108,26 +108,32 @@ pub(crate) async fn run(
 
 async fn list(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let all = list_tokens(client).await?;
-    let row = |token: &JoinToken| {
-        let labels: Vec<String> =
-            token.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let kind = format!("{:?}", token.kind()).to_lowercase();
-        vec![
-            token.id.clone(),
-            kind,
-            rfc3339(token.expires_at.ms()),
-            token.used_by.clone(),
-            labels.join(","),
-        ]
-    };
 
     match format {
         Format::Data(encoding) => out.data(encoding, &Json::of(&all))?,
-        Format::Name => all.items.iter().try_for_each(|token| out.line(&token.id))?,
+        Format::Name => {
+            for token in &all.items {
+                out.line(&token.id)?;
+            }
+        }
         Format::Table | Format::Wide => {
             out.table(&["ID", "KIND", "EXPIRES", "USED BY", "LABELS"], all.items.iter().map(row))?;
         }
     }
 
     Ok(())
+}
+
+fn row(token: &JoinToken) -> Vec<String> {
+    let labels: Vec<String> =
+        token.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let kind = format!("{:?}", token.kind()).to_lowercase();
+
+    vec![
+        token.id.clone(),
+        kind,
+        rfc3339(token.expires_at.ms()),
+        token.used_by.clone(),
+        labels.join(","),
+    ]
 }

@@ -13,7 +13,8 @@ Examples:
 
   sudo clusterctl leave --yes
 
-This doesn't tell the cluster, and migrates nothing: prefer `clusterctl node remove`, which does both.";
+This doesn't tell the cluster, and migrates nothing: prefer `clusterctl node remove`, which does
+both.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

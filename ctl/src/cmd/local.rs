@@ -334,13 +334,12 @@ fn exec(cluster: &Cluster, member: Member, command: &[OsString]) -> Result<()> {
 
 /// Opens the local cluster in `dir`, failing if there is none.
 fn open_existing(dir: &Path) -> Result<Cluster> {
-    let missing = || {
+    Cluster::open(dir)?.with_context(|| {
         format!(
             "no local cluster found in {}; run `clusterctl local up` to start one",
             dir.display()
         )
-    };
-    Cluster::open(dir)?.with_context(missing)
+    })
 }
 
 fn member(cluster: &Cluster, name: &str) -> Result<Member> {
@@ -386,24 +385,28 @@ fn parse_signal(text: &str) -> Result<Signal> {
 
 /// Parses a `--label` value such as `node-1:disk=ssd` into the node number, key and value.
 fn parse_label(text: &str) -> Result<(u8, String, String), String> {
-    let parsed = || {
-        let (node, label) = text.split_once(':')?;
-        let (key, value) = label.split_once('=')?;
-        let node = Member::parse(node).filter(|member| member.role == Role::Node)?;
-        Some((node.number, key.to_owned(), value.to_owned()))
-    };
-    parsed().ok_or_else(|| "must be NODE:KEY=VALUE, such as node-1:disk=ssd".to_owned())
+    if let Some((node, label)) = text.split_once(':')
+        && let Some((key, value)) = label.split_once('=')
+        && let Some(node) = Member::parse(node)
+        && node.role == Role::Node
+    {
+        return Ok((node.number, key.to_owned(), value.to_owned()));
+    }
+
+    Err("must be NODE:KEY=VALUE, such as node-1:disk=ssd".to_owned())
 }
 
 /// Parses a `--timing` value such as `tick_ms=20`.
 fn parse_timing(text: &str) -> Result<(String, u64), String> {
-    let parsed = || {
-        let (key, value) = text.split_once('=')?;
-        let plain =
-            !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-        Some((key.to_owned(), value.parse().ok().filter(|_| plain)?))
-    };
-    parsed().ok_or_else(|| "must be KEY=NUMBER, such as tick_ms=20".to_owned())
+    if let Some((key, value)) = text.split_once('=')
+        && !key.is_empty()
+        && key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+        && let Ok(value) = value.parse()
+    {
+        return Ok((key.to_owned(), value));
+    }
+
+    Err("must be KEY=NUMBER, such as tick_ms=20".to_owned())
 }
 
 #[cfg(test)]

@@ -25,8 +25,8 @@ Examples:
 
   clusterctl node approve node-1 --claims 'label disk=ssd'
 
-A node keeps the labels, capacity and address that it has joined with until an admin approves others,
-so a compromised node can't attract other tasks or their traffic.";
+A node keeps the labels, capacity and address that it has joined with until an admin approves
+others, so a compromised node can't attract other tasks or their traffic.";
 
 const OFF_HELP: &str = "\
 Examples:
@@ -40,7 +40,8 @@ Examples:
   clusterctl node revoke node-1
 
 Within seconds, the schedulers and the other nodes end their connections with the node. It is then
-lost, but its containers may still run. To admit the machine with a new key, use `node add --name`.";
+lost, but its containers may still run. To admit the machine with a new key, use
+`node add --name`.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -10,7 +10,7 @@ use dray_api::json::Json;
 use dray_client::{Client, request_id};
 use dray_proto::time::WireTime;
 use dray_proto::v1::balancer_service_client::BalancerServiceClient;
-use dray_proto::v1::{LoadShares, Migration, RebalanceRequest, RebalanceResponse};
+use dray_proto::v1::{LoadShares, Migration, NodeLoad, RebalanceRequest, RebalanceResponse};
 
 use super::EXIT_INTERRUPTED;
 use crate::output::text::count;
@@ -135,17 +135,7 @@ fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Res
         out.line("")?;
     }
 
-    let loads = plan.nodes.iter().map(|load| {
-        let cells = |of: fn(LoadShares) -> u64| {
-            [load.before, load.after].map(|shares| shares.map(of).map_or("-".into(), percent))
-        };
-        [
-            &[load.name.clone()][..],
-            &cells(|shares| shares.cpu_permille),
-            &cells(|shares| shares.memory_permille),
-        ]
-        .concat()
-    });
+    let loads = plan.nodes.iter().map(load_row);
     out.table(&["NODE", "CPU", "CPU AFTER", "MEMORY", "MEMORY AFTER"], loads)?;
 
     match (plan.migrations.len(), plan.blocked.len()) {
@@ -166,6 +156,19 @@ fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Res
     }
 
     Ok(())
+}
+
+fn load_row(load: &NodeLoad) -> Vec<String> {
+    let cpu = |shares: LoadShares| percent(shares.cpu_permille);
+    let memory = |shares: LoadShares| percent(shares.memory_permille);
+
+    vec![
+        load.name.clone(),
+        load.before.map_or("-".into(), cpu),
+        load.after.map_or("-".into(), cpu),
+        load.before.map_or("-".into(), memory),
+        load.after.map_or("-".into(), memory),
+    ]
 }
 
 /// Formats a per-mille value as a rounded percentage.

@@ -218,7 +218,8 @@ fn password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {
 
 /// Reads and concatenates PEM files of certificates or public keys. Rejects private keys.
 fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
-    let read = |file: &PathBuf| {
+    let mut pem = String::new();
+    for file in files {
         let text = std::fs::read_to_string(file)
             .with_context(|| format!("failed to read {}", file.display()))?;
         anyhow::ensure!(text.contains("-----BEGIN "), "{} is not a PEM file", file.display());
@@ -227,10 +228,11 @@ fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
             "{} contains a private key; specify a certificate or public key instead",
             file.display()
         );
-        Ok(text + "\n")
-    };
 
-    files.iter().map(read).collect()
+        pem.push_str(&text);
+        pem.push('\n');
+    }
+    Ok(pem)
 }
 
 async fn list(client: &Client, format: Format, out: &mut Printer) -> anyhow::Result<()> {

@@ -26,7 +26,8 @@ Examples:
   # Wait at most 5 minutes
   clusterctl rollout status web --timeout 5m
 
-If the most recently applied revision failed, its last log lines are printed and the exit code is 1.";
+If the most recently applied revision failed, its last log lines are printed and the exit code is
+1.";
 
 const HISTORY_EXAMPLES: &str = "\
 Examples:
@@ -187,16 +188,7 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     let first = [first_revision(workload)];
     let revisions = if status.revisions.is_empty() { &first[..] } else { &status.revisions };
 
-    let row = |known: &Revision| {
-        vec![
-            known.number.to_string(),
-            age(known.created_at.ms(), now_ms),
-            known.image.clone(),
-            origin(known),
-            revision_status(status, known),
-        ]
-    };
-    let rows = revisions.iter().map(row);
+    let rows = revisions.iter().map(|revision| history_row(status, revision, now_ms));
     out.table(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows)?;
 
     for known in revisions {
@@ -208,6 +200,16 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     }
 
     Ok(())
+}
+
+fn history_row(status: &WorkloadStatus, revision: &Revision, now_ms: u64) -> Vec<String> {
+    vec![
+        revision.number.to_string(),
+        age(revision.created_at.ms(), now_ms),
+        revision.image.clone(),
+        origin(revision),
+        revision_status(status, revision),
+    ]
 }
 
 /// Returns the only revision of a workload that has never been updated, and so has no history.

@@ -22,8 +22,9 @@ Examples:
   # Tell the cluster where a scheduler is, after all addresses have changed
   clusterctl scheduler add 198.51.100.2:7000
 
-The new scheduler is a learner until it has caught up, and then votes. Its ID must never have been used.
-Repeating the command does no harm. `clusterctl node add --scheduler` also sets up the machine.";
+The new scheduler is a learner until it has caught up, and then votes. Its ID must never have been
+used. Repeating the command does no harm. `clusterctl node add --scheduler` also sets up the
+machine.";
 
 const REMOVE_HELP: &str = "\
 Examples:
@@ -32,8 +33,9 @@ Examples:
   # Check that the cluster would keep its quorum
   clusterctl scheduler remove 3 --dry-run
 
-A leader first hands over its leadership. The removed scheduler exits, and its ID can't be used again.
-To replace a working scheduler, add the new one first; to replace a dead one, remove it first.";
+A leader first hands over its leadership. The removed scheduler exits, and its ID can't be used
+again. To replace a working scheduler, add the new one first; to replace a dead one, remove it
+first.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

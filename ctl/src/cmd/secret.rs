@@ -49,7 +49,8 @@ Examples:
   # Preview replacing all keys
   clusterctl config set site --from-file conf.d/ --replace --dry-run
 
-Workloads that use a changed value get a rolling update; watch it with `clusterctl rollout status`.";
+Workloads that use a changed value get a rolling update; watch it with
+`clusterctl rollout status`.";
 const SHOW_EXAMPLES: &str = "\
 Examples:
   clusterctl secret show shop/password

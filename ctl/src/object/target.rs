@@ -67,16 +67,18 @@ impl std::str::FromStr for ObjectKind {
         if let Some(advice) = lookup(&KUBERNETES_HINTS, text) {
             bail_usage!("Dray has no {text:?}: {advice}");
         }
+        if let Some(kind) = lookup(&KUBERNETES_ALIASES, text) {
+            return Ok(kind);
+        }
+
         // The variant's name is the `kind` of a manifest.
-        let is_named = |kind: &ObjectKind| {
+        let named = ObjectKind::ALL.iter().copied().find(|kind| {
             kind.info().names.contains(&lower.as_str())
                 || format!("{kind:?}").eq_ignore_ascii_case(text)
-        };
-        let own = ObjectKind::ALL.iter().copied().find(is_named);
-        let unknown = || {
+        });
+        named.ok_or_else(|| {
             UsageError(format!("unknown resource type {text:?}; valid types: {}", known_kinds()))
-        };
-        lookup(&KUBERNETES_ALIASES, text).or(own).ok_or_else(unknown)
+        })
     }
 }
 
@@ -128,18 +130,7 @@ impl ObjectSelection {
         args: &[String],
         namespace: &str,
     ) -> Result<ObjectSelection, UsageError> {
-        let is_kind = |word: &String| {
-            word.parse::<ObjectKind>().is_ok_and(|parsed| {
-                args.len() > 1 || parsed.info().names[..2].contains(&word.as_str())
-            })
-        };
-
-        // `service web` is two workloads only if it is written as `workload service web`.
-        let is_foreign_kind = |word| args.len() > 1 && lookup(&KUBERNETES_HINTS, word).is_some();
-        let has_kind = args
-            .first()
-            .is_some_and(|first| first.contains('/') || is_kind(first) || is_foreign_kind(first));
-        if has_kind {
+        if specifies_kind(args) {
             ObjectSelection::parse(args, namespace)?.require_names()
         } else {
             Ok(ObjectSelection::in_namespace(kind, args, namespace))
@@ -187,6 +178,23 @@ impl ObjectSelection {
         }
         Ok(self)
     }
+}
+
+/// Whether arguments that may omit the kind start with one.
+fn specifies_kind(args: &[String]) -> bool {
+    let Some((first, rest)) = args.split_first() else { return false };
+    if first.contains('/') {
+        return true;
+    }
+
+    let kind = first.parse::<ObjectKind>();
+    if rest.is_empty() {
+        // An abbreviation by itself is a name.
+        return kind.is_ok_and(|kind| kind.info().names[..2].contains(&first.as_str()));
+    }
+
+    // `service web` is two workloads only if it is written as `workload service web`.
+    kind.is_ok() || lookup(&KUBERNETES_HINTS, first).is_some()
 }
 
 /// Whether a word is `KIND` or `KIND/NAME`, with a kind of Dray or of Kubernetes.

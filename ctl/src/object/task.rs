@@ -166,27 +166,22 @@ fn containers(task: &wire::Task, now_ms: u64) -> String {
         return String::new();
     }
 
-    let row = |container: &wire::ContainerStatus| {
-        let init = if container.init { " (init)" } else { "" };
-        let unready =
-            if container.running && !container.ready && !container.init { ",unready" } else { "" };
-        let exit = container.last_exit.map_or("-".into(), |exit| exit_text(&exit, now_ms));
+    let rows = task.containers.iter().map(|container| container_row(container, now_ms)).collect();
+    section("Containers", &plain(&["NAME", "STATUS", "IMAGE", "LAST EXIT"], rows))
+}
 
-        vec![
-            container.name.clone() + init,
-            title(container_state(container)) + unready,
-            name(&container.image).into(),
-            exit,
-        ]
-    };
+fn container_row(container: &wire::ContainerStatus, now_ms: u64) -> Vec<String> {
+    let init = if container.init { " (init)" } else { "" };
+    let unready =
+        if container.running && !container.ready && !container.init { ",unready" } else { "" };
+    let exit = container.last_exit.map_or("-".into(), |exit| exit_text(&exit, now_ms));
 
-    section(
-        "Containers",
-        &plain(
-            &["NAME", "STATUS", "IMAGE", "LAST EXIT"],
-            task.containers.iter().map(row).collect(),
-        ),
-    )
+    vec![
+        container.name.clone() + init,
+        title(container_state(container)) + unready,
+        name(&container.image).into(),
+        exit,
+    ]
 }
 
 fn container_state(container: &wire::ContainerStatus) -> &'static str {

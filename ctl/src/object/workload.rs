@@ -111,13 +111,16 @@ impl ApiObject for wire::Workload {
 
 /// Formats a workload's ports in Docker's style: `8080->80/tcp` is port 80 published as 8080.
 fn ports(spec: &wire::WorkloadSpec) -> String {
-    let port = |port: &wire::Port| {
-        let published = port.publish.map(|published| format!("{published}->")).unwrap_or_default();
-        let protocol = if port.protocol() == wire::Protocol::Udp { "udp" } else { "tcp" };
-        format!("{published}{}/{protocol}", port.port)
-    };
     let containers = spec.template.iter().flat_map(|template| &template.containers);
-    containers.flat_map(|container| &container.ports).map(port).collect::<Vec<_>>().join(",")
+    let ports: Vec<String> =
+        containers.flat_map(|container| &container.ports).map(format_port).collect();
+    ports.join(",")
+}
+
+fn format_port(port: &wire::Port) -> String {
+    let published = port.publish.map(|published| format!("{published}->")).unwrap_or_default();
+    let protocol = if port.protocol() == wire::Protocol::Udp { "udp" } else { "tcp" };
+    format!("{published}{}/{protocol}", port.port)
 }
 
 /// Whether the workload's tasks run to completion, i.e. it is a job or cron job.
@@ -137,21 +140,9 @@ fn run_state(run: &wire::JobRun) -> &'static str {
 
 /// Renders a table of a job's runs, followed by the last log lines of the failed ones.
 pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
-    let row = |run: &wire::JobRun| {
-        let took = if run.ended_at.ms() == 0 { now_ms } else { run.ended_at.ms() }
-            .saturating_sub(run.started_at.ms());
-        vec![
-            run.number.to_string(),
-            age(run.started_at.ms(), now_ms),
-            span(took / 1000 * 1000),
-            run_state(run).into(),
-            run.failure.as_ref().map(|failure| failure.reason.clone()).unwrap_or_default(),
-        ]
-    };
-
     let runs = &status(workload).runs;
-    let mut text =
-        plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], runs.iter().map(row).collect());
+    let rows = runs.iter().map(|run| run_row(run, now_ms)).collect();
+    let mut text = plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], rows);
     for run in runs {
         let Some(failure) = run.failure.as_ref().filter(|failure| !failure.last_logs.is_empty())
         else {
@@ -165,6 +156,19 @@ pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
     }
 
     text
+}
+
+fn run_row(run: &wire::JobRun, now_ms: u64) -> Vec<String> {
+    let ended_ms = if run.ended_at.ms() == 0 { now_ms } else { run.ended_at.ms() };
+    let took_ms = ended_ms.saturating_sub(run.started_at.ms());
+
+    vec![
+        run.number.to_string(),
+        age(run.started_at.ms(), now_ms),
+        span(took_ms / 1000 * 1000),
+        run_state(run).into(),
+        run.failure.as_ref().map(|failure| failure.reason.clone()).unwrap_or_default(),
+    ]
 }
 
 /// Returns a workload's observed state, which is empty in a manifest.

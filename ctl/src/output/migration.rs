@@ -150,34 +150,42 @@ pub(crate) fn phases(migration: &wire::Migration) -> String {
 
 /// Renders a table of a migration's pre-copy rounds, or an empty string if there were none.
 pub(crate) fn rounds(migration: &wire::Migration) -> String {
-    let row = |round: &wire::PreCopyRound| {
-        vec![
+    if migration.rounds.is_empty() {
+        return String::new();
+    }
+
+    let mut rows = Vec::new();
+    for round in &migration.rounds {
+        rows.push(vec![
             round.number.to_string(),
             bytes(round.sent_bytes),
             bytes(round.dirty_bytes),
             micros(round.duration.us()),
-        ]
-    };
-    let rows: Vec<_> = migration.rounds.iter().map(row).collect();
-
-    if rows.is_empty() {
-        String::new()
-    } else {
-        plain(&["ROUND", "SENT", "DIRTIED", "DURATION"], rows)
+        ]);
     }
+    plain(&["ROUND", "SENT", "DIRTIED", "DURATION"], rows)
 }
 
 /// Renders a table of the timed steps on a migration's source and target, or an empty string if
 /// there are none.
 pub(crate) fn steps(migration: &wire::Migration) -> String {
-    let row = |step: &wire::MigrationStep| {
+    if migration.steps.is_empty() {
+        return String::new();
+    }
+
+    let mut rows = Vec::new();
+    for step in &migration.steps {
         let node = match step.side() {
             wire::Side::Source => migration.source.clone(),
             wire::Side::Target => migration.target.clone(),
             wire::Side::Unspecified => String::new(),
         };
-        vec![enum_name::of(step.side()), node, step.name.clone(), micros(step.duration.us())]
-    };
-    let rows: Vec<_> = migration.steps.iter().map(row).collect();
-    if rows.is_empty() { String::new() } else { plain(&["SIDE", "NODE", "STEP", "DURATION"], rows) }
+        rows.push(vec![
+            enum_name::of(step.side()),
+            node,
+            step.name.clone(),
+            micros(step.duration.us()),
+        ]);
+    }
+    plain(&["SIDE", "NODE", "STEP", "DURATION"], rows)
 }

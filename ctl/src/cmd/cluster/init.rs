@@ -50,7 +50,8 @@ Examples:
 
 On a public address, the tasks' traffic is encrypted unless you set encryption=none.
 
-Repeating the command does no harm. Over ssh, it also renews the context's token, which lasts a year.";
+Repeating the command does no harm. Over ssh, it also renews the context's token, which lasts a
+year.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

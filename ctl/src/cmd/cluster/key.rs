@@ -25,22 +25,23 @@ pub(super) const KEY_HELP: &str = "\
 Examples:
   (umask 077 && clusterctl cluster key > cluster.key)
 
-The cluster key is the CA, and encrypts secrets and backups. Whoever has it controls the cluster. The
-newest key opens all earlier backups.";
+The cluster key is the CA, and encrypts secrets and backups. Whoever has it controls the cluster.
+The newest key opens all earlier backups.";
 
 const ROTATE_HELP: &str = "\
 Examples:
   clusterctl cluster rotate-key
 
-Tasks and their connections aren't affected, and users' tokens stay valid. Their certificates and all
-join tokens stop working. Later backups need the new key. See docs/certificates.md.";
+Tasks and their connections aren't affected, and users' tokens stay valid. Their certificates and
+all join tokens stop working. Later backups need the new key. See docs/certificates.md.";
 
 const CERTIFICATE_HELP: &str = "\
 Examples:
   clusterctl user set alice --allow-certificate
   clusterctl cluster certificate --user alice --dir alice
 
-A certificate is for clients that can't send a token. It is valid until the cluster key is rotated.";
+A certificate is for clients that can't send a token. It is valid until the cluster key is
+rotated.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = ROTATE_HELP)]

@@ -45,7 +45,8 @@ Examples:
   # Upgrade one zone, without reboots
   clusterctl cluster upgrade -l zone=a --no-reboot
 
-Each node runs its own `maintenance.upgrade_command`, by default `apt-get update` and `apt-get upgrade`.";
+Each node runs its own `maintenance.upgrade_command`, by default `apt-get update` and
+`apt-get upgrade`.";
 
 pub(super) const MAINTENANCE_HELP: &str = "\
 Examples:
@@ -236,15 +237,8 @@ async fn start(
         ..what
     };
 
-    let send = async |validate_only| {
-        let request = StartMaintenanceRequest { validate_only, ..request.clone() };
-        client
-            .call(async |channel| {
-                MaintenanceServiceClient::new(channel).start_maintenance(request.clone()).await
-            })
-            .await
-    };
-    let plan = send(true).await?;
+    let check = StartMaintenanceRequest { validate_only: true, ..request.clone() };
+    let plan = request_start(client, &check).await?;
     let is_blocked = plan.machines.iter().any(|machine| !machine.blocker.is_empty());
 
     match args.output {
@@ -274,7 +268,7 @@ async fn start(
         return Ok(ExitCode::SUCCESS);
     }
 
-    let started = send(false).await?;
+    let started = request_start(client, &request).await?;
     match (args.wait.is_enabled(), args.output) {
         (true, _) => return follow(client, args.output, out).await,
         (false, ReportFormat::Json) => print(&started, args.output, out)?,
@@ -282,6 +276,17 @@ async fn start(
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+async fn request_start(
+    client: &Client,
+    request: &StartMaintenanceRequest,
+) -> Result<Maintenance, CallError> {
+    client
+        .call(async |channel| {
+            MaintenanceServiceClient::new(channel).start_maintenance(request.clone()).await
+        })
+        .await
 }
 
 const GOES_ON: &str = "the maintenance goes on; see `clusterctl cluster maintenance`";
@@ -383,17 +388,16 @@ fn print(maintenance: &Maintenance, format: ReportFormat, out: &mut Printer) -> 
 }
 
 fn table(maintenance: &Maintenance) -> String {
-    let row = |machine: &wire::MaintenanceMachine| {
-        let step = if machine.blocker.is_empty() {
-            title(enum_name::of(machine.step()))
-        } else {
-            format!("Blocked: {}", machine.blocker)
-        };
+    plain(&["NODE", "TASKS", "SCHEDULER", "STEP"], maintenance.machines.iter().map(row).collect())
+}
 
-        let scheduler =
-            if machine.scheduler == 0 { "-".into() } else { machine.scheduler.to_string() };
-        vec![machine.node.clone(), machine.tasks.to_string(), scheduler, step]
+fn row(machine: &wire::MaintenanceMachine) -> Vec<String> {
+    let scheduler = if machine.scheduler == 0 { "-".into() } else { machine.scheduler.to_string() };
+    let step = if machine.blocker.is_empty() {
+        title(enum_name::of(machine.step()))
+    } else {
+        format!("Blocked: {}", machine.blocker)
     };
 
-    plain(&["NODE", "TASKS", "SCHEDULER", "STEP"], maintenance.machines.iter().map(row).collect())
+    vec![machine.node.clone(), machine.tasks.to_string(), scheduler, step]
 }

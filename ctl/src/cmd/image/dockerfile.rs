@@ -17,7 +17,8 @@ Examples:
   clusterctl image build -t shop:2 -f deploy/Dockerfile --target release --build-arg VERSION=2 .
 
 Requires buildah on this machine. No registry is needed: the image is imported directly into the
-cluster. Base images (FROM) are taken from the cluster if present, and otherwise pulled by buildah.";
+cluster. Base images (FROM) are taken from the cluster if present, and otherwise pulled by
+buildah.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

@@ -167,15 +167,10 @@ async fn approve_address(
     client: &Client,
 ) -> Result<()> {
     let Some((name, address)) = name.zip(address) else { return Ok(()) };
-    let is_only_new_address = |node: &UnapprovedNode| {
-        node.peer_address == format!("{address}:{AGENT_PORT}")
-            && node.underlay_ip == address.to_string()
-            && !node.labels_or_capacity
-    };
     let claims = loop {
-        match find_unapproved(name, client).await?.filter(is_only_new_address) {
-            Some(node) => break node.claims,
-            None => tokio::time::sleep(POLL_INTERVAL).await,
+        match find_unapproved(name, client).await? {
+            Some(node) if claims_only_address(&node, address) => break node.claims,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     };
 
@@ -193,6 +188,12 @@ async fn approve_address(
     super::approve(client, ApproveNodeRequest { name: name.into(), claims, validate_only: false })
         .await
         .map(drop)
+}
+
+fn claims_only_address(node: &UnapprovedNode, address: Ipv4Addr) -> bool {
+    node.peer_address == format!("{address}:{AGENT_PORT}")
+        && node.underlay_ip == address.to_string()
+        && !node.labels_or_capacity
 }
 
 /// `former` is the scheduler that the cluster has at the node's last address.
@@ -219,7 +220,9 @@ async fn add_scheduler(
         );
     }
 
-    if let Some(gone) = former.filter(|_| own.is_none()) {
+    if own.is_none()
+        && let Some(gone) = former
+    {
         membership::remove(gone.id, false, connection, out).await?;
     }
 

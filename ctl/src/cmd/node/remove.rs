@@ -29,7 +29,8 @@ Examples:
   clusterctl node remove node-2 --no-ssh
 
 Drains the node, revokes its key, removes its scheduler, and deletes Dray's packages, keys and data
-from the machine. Stops before anything is lost, unless --force is given. Repeating it does no harm.";
+from the machine. Stops before anything is lost, unless --force is given. Repeating it does no
+harm.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

@@ -153,12 +153,7 @@ fn views<'a>(
 
 impl<'a> ContainerStatsView<'a> {
     fn of(before: Option<&ContainerStats>, now: &'a ContainerStats) -> ContainerStatsView<'a> {
-        let percent = |counter_us: fn(&ContainerStats) -> Option<u64>| {
-            let used_us = counter_us(now)?.checked_sub(counter_us(before?)?)?;
-            let permille =
-                used_us.checked_div(now.node_uptime.ms().checked_sub(before?.node_uptime.ms())?)?;
-            Some(permille as f64 / 10.0)
-        };
+        let percent = |counter_us: Counter| percent_of_time(before?, now, counter_us);
 
         ContainerStatsView {
             task: &now.task,
@@ -206,6 +201,21 @@ impl<'a> ContainerStatsView<'a> {
 
         [scope.cells(self.task), cells].concat()
     }
+}
+
+/// Reads a cumulative time, in microseconds.
+type Counter = fn(&ContainerStats) -> Option<u64>;
+
+/// Returns how much a counter has grown between two samples, as a share of the time between them.
+fn percent_of_time(
+    before: &ContainerStats,
+    now: &ContainerStats,
+    counter_us: Counter,
+) -> Option<f64> {
+    let used_us = counter_us(now)?.checked_sub(counter_us(before)?)?;
+    let elapsed_ms = now.node_uptime.ms().checked_sub(before.node_uptime.ms())?;
+    let permille = used_us.checked_div(elapsed_ms)?;
+    Some(permille as f64 / 10.0)
 }
 
 #[cfg(test)]

@@ -20,14 +20,7 @@ pub(super) async fn wait_until_released(
     let selection = Selection::any_of("name", [&migration.task]);
     let mut tasks = WatchCache::<Task>::open(client, selection).await?;
     let mut waiting = Spinner::new(out);
-    let is_held = |task: &Task| {
-        task.transfer_phase() != TransferPhase::Unspecified
-            && task.epoch == migration.epoch
-            && task.migration.is_empty()
-            && !task.node_silent
-    };
-
-    while tasks.objects.get(&migration.task).is_some_and(is_held) {
+    while tasks.objects.get(&migration.task).is_some_and(|task| is_held(task, migration)) {
         waiting.set_message(
             out,
             format!("{}: waiting for {} to resume the task", migration.task, migration.source),
@@ -36,6 +29,14 @@ pub(super) async fn wait_until_released(
     }
 
     Ok(())
+}
+
+/// Whether a task's node is responsive, and has yet to undo the aborted `migration`.
+fn is_held(task: &Task, migration: &Migration) -> bool {
+    task.transfer_phase() != TransferPhase::Unspecified
+        && task.epoch == migration.epoch
+        && task.migration.is_empty()
+        && !task.node_silent
 }
 
 /// Describes a task's state after its migration was aborted, such as `is still running on node-1`.
