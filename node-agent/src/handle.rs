@@ -10,8 +10,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
+use dray_model::event::AgentWarning;
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
-use dray_proto::internal::NodeWarning;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -64,7 +64,7 @@ pub(crate) struct NodeHandle {
     assignment: watch::Receiver<Arc<Assignment>>,
     messages: mpsc::Sender<NodeMessage>,
     /// Warnings not yet sent to the leader.
-    warnings: Arc<Mutex<Vec<NodeWarning>>>,
+    warnings: Arc<Mutex<Vec<AgentWarning>>>,
 }
 
 /// The node actor's ends of the channels behind [`NodeHandle`].
@@ -117,16 +117,17 @@ impl NodeHandle {
     /// Logs a warning and queues it for the leader to record as an event of the task, or else of
     /// the node. `reason` is one CamelCase word.
     pub(crate) fn warn(&self, task: Option<&dray_model::TaskId>, reason: &str, message: String) {
-        let task = task.map(ToString::to_string).unwrap_or_default();
-        tracing::warn!(reason, task, "{message}");
+        let name = task.map(ToString::to_string).unwrap_or_default();
+        tracing::warn!(reason, task = name, "{message}");
+
         let mut warnings = self.warnings.lock();
         if warnings.len() < WARNINGS_MAX {
-            warnings.push(NodeWarning { reason: reason.to_owned(), message, task });
+            warnings.push(AgentWarning { reason: reason.to_owned(), message, task: task.cloned() });
         }
     }
 
     /// Drains the warnings queued for the leader.
-    pub(crate) fn take_warnings(&self) -> Vec<NodeWarning> {
+    pub(crate) fn take_warnings(&self) -> Vec<AgentWarning> {
         std::mem::take(&mut self.warnings.lock())
     }
 

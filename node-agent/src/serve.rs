@@ -24,7 +24,6 @@ use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_model::ids::InstanceId;
 use dray_pki::tls::Peer as Caller;
-use dray_proto::convert::from_json;
 use dray_proto::internal::node_container_service_server::NodeContainerServiceServer;
 use dray_proto::internal::node_image_service_server::NodeImageServiceServer;
 use dray_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
@@ -35,9 +34,11 @@ use dray_proto::internal::{
     MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest,
     OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse,
     ReadVolumesRequest, ReplicateVolumeRequest, ReplicateVolumeResponse, RunCommandRequest,
-    RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse, StoredCheckpoint, StoredImages,
+    RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse, StoredImages,
     YieldFloatingIpRequest, YieldFloatingIpResponse,
 };
+use dray_proto::json::from_json;
+use dray_proto::messages::StoredCheckpoint;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::{
     Chunk, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, ImportCheckpointRequest,

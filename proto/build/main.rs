@@ -9,6 +9,19 @@ use prost_types::FileDescriptorSet;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
+/// The internal messages that consist of one JSON value, each with the module of its Rust type.
+/// `src/json.rs` encodes these types.
+const JSON_MESSAGES: [(&str, &str); 8] = [
+    ("AgentMessage", "crate::messages"),
+    ("EndpointSubscription", "::dray_model::endpoints"),
+    ("EndpointUpdate", "::dray_model::endpoints"),
+    ("NodeUsageReport", "crate::messages"),
+    ("SchedulerMessage", "crate::messages"),
+    ("SecretRef", "::dray_model::secret"),
+    ("StoredCheckpoint", "crate::messages"),
+    ("TransferProgress", "crate::messages"),
+];
+
 fn main() -> Result<()> {
     println!("cargo:rerun-if-changed=dray");
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
@@ -25,11 +38,20 @@ fn main() -> Result<()> {
     let all = protox::compile(public.iter().chain(&internal), ["."])?;
     std::fs::write(out.join("kinds.rs"), kinds_macro(&all))?;
 
-    prost_build::Config::new()
+    let mut config = prost_build::Config::new();
+    for (name, module) in JSON_MESSAGES {
+        config.extern_path(format!(".dray.internal.v1.{name}"), format!("{module}::{name}"));
+    }
+
+    config
         .service_generator(Box::new(services::Generator::default()))
         .enable_type_names()
         .bytes([".dray"])
         .btree_map([".dray"])
+        .message_attribute(
+            ".dray.internal.v1.Renewal",
+            "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
+        )
         .skip_debug([
             ".dray.v1.RegistrySettings",
             ".dray.v1.Secret",

@@ -17,7 +17,7 @@ impl ServiceGenerator for Generator {
             let request = (&method.input_proto_type, &method.input_type);
             let response = (&method.output_proto_type, &method.output_type);
             for (full_name, message) in [request, response] {
-                if self.payloads.insert(full_name.clone()) {
+                if !is_json(message) && self.payloads.insert(full_name.clone()) {
                     code.push_str(&format!("crate::rpc::payload!({message});\n"));
                 }
             }
@@ -53,20 +53,18 @@ fn client_module(service: &Service) -> String {
 
 fn client_method(service: &Service, method: &Method) -> String {
     let Method { name, input_type, output_type, .. } = method;
+    let input_type = rust_type(input_type);
     let docs = docs(&method.comments);
     let path = path(service, method);
     let response = one_or_stream(output_type, method.server_streaming);
 
     let (argument, request) = if method.client_streaming {
         (
-            format!("tonic::IntoStreamingRequest<Message = super::{input_type}>"),
+            format!("tonic::IntoStreamingRequest<Message = {input_type}>"),
             "request.into_streaming_request().map(rpc::send_all)",
         )
     } else {
-        (
-            format!("tonic::IntoRequest<super::{input_type}>"),
-            "request.into_request().map(rpc::send_one)",
-        )
+        (format!("tonic::IntoRequest<{input_type}>"), "request.into_request().map(rpc::send_one)")
     };
 
     format!(
@@ -121,17 +119,18 @@ fn trait_method(method: &Method) -> String {
     let Method { name, proto_name, input_type, output_type, .. } = method;
     let docs = docs(&method.comments);
     let request = one_or_stream(input_type, method.client_streaming);
+    let output_type = rust_type(output_type);
 
     let (stream_type, response) = if method.server_streaming {
         (
             format!(
-                "type {proto_name}Stream: futures::Stream<Item = Result<super::{output_type}, \
+                "type {proto_name}Stream: futures::Stream<Item = Result<{output_type}, \
                  tonic::Status>> + Send + 'static;"
             ),
             format!("Self::{proto_name}Stream"),
         )
     } else {
-        (String::new(), format!("super::{output_type}"))
+        (String::new(), output_type)
     };
 
     format!(
@@ -158,11 +157,18 @@ fn route(service: &Service, method: &Method) -> String {
 
 /// Returns the type in which a side of a call receives its messages.
 fn one_or_stream(message: &str, is_stream: bool) -> String {
-    if is_stream {
-        format!("rpc::Streaming<super::{message}>")
-    } else {
-        format!("super::{message}")
-    }
+    let message = rust_type(message);
+    if is_stream { format!("rpc::Streaming<{message}>") } else { message }
+}
+
+/// Returns a message's path as seen from a client's or server's module.
+fn rust_type(message: &str) -> String {
+    if is_json(message) { message.into() } else { format!("super::{message}") }
+}
+
+/// Whether a message is one of `JSON_MESSAGES`. Only their paths are absolute.
+fn is_json(message: &str) -> bool {
+    message.starts_with("crate::") || message.starts_with("::")
 }
 
 fn path(service: &Service, method: &Method) -> String {

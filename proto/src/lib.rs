@@ -2,7 +2,9 @@
 //!
 //! - [`v1`] is the public API, and [`internal`] is what only daemons say to each other. Both are
 //!   generated.
-//! - [`convert`] converts between wire and model types, except for manifests, which `dray-api`
+//! - [`messages`] has the internal messages that consist of model values, and [`json`] encodes
+//!   them.
+//! - [`convert`] converts model types for the public API, except for manifests, which `dray-api`
 //!   converts.
 //! - [`rpc`] is what the generated clients and servers run on.
 //! - [`time`] converts timestamps and durations.
@@ -11,6 +13,8 @@
 #![forbid(unsafe_code)]
 
 pub mod convert;
+pub mod json;
+pub mod messages;
 pub mod rpc;
 pub mod status;
 pub mod time;

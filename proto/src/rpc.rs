@@ -39,8 +39,8 @@ pub trait Payload: Send + Sync + 'static {
     fn write(&self, buffer: &mut EncodeBuf<'_>);
 
     /// # Errors
-    /// Fails if `bytes` isn't a valid encoding of this message.
-    fn read(bytes: Bytes) -> Result<Self, prost::DecodeError>
+    /// Fails if `bytes` isn't the encoding of a valid message.
+    fn read(bytes: Bytes) -> Result<Self, Status>
     where
         Self: Sized;
 }
@@ -49,17 +49,26 @@ macro_rules! payload {
     ($message:ty) => {
         impl crate::rpc::Payload for $message {
             fn write(&self, buffer: &mut tonic::codec::EncodeBuf<'_>) {
-                buffer.reserve(prost::Message::encoded_len(self));
-                prost::Message::encode_raw(self, buffer);
+                crate::rpc::write_protobuf(self, buffer);
             }
 
-            fn read(bytes: bytes::Bytes) -> Result<Self, prost::DecodeError> {
-                prost::Message::decode(bytes)
+            fn read(bytes: bytes::Bytes) -> Result<Self, tonic::Status> {
+                crate::rpc::read_protobuf(bytes)
             }
         }
     };
 }
 pub(crate) use payload;
+
+pub(crate) fn write_protobuf(message: &impl prost::Message, buffer: &mut EncodeBuf<'_>) {
+    buffer.reserve(message.encoded_len());
+    message.encode_raw(buffer);
+}
+
+/// gRPC's specification assigns the code `INTERNAL` to a message that can't be parsed.
+pub(crate) fn read_protobuf<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+}
 
 /// The messages that one side of a call receives.
 #[derive(Debug)]
@@ -73,9 +82,9 @@ impl<M: Payload> Streaming<M> {
     ///
     /// # Errors
     /// Fails if the peer ended the call with an error, the connection broke, or a message is too
-    /// large or malformed.
+    /// large, malformed or invalid.
     pub async fn message(&mut self) -> Result<Option<M>, Status> {
-        self.frames.message().await?.map(decode).transpose()
+        self.frames.message().await?.map(M::read).transpose()
     }
 }
 
@@ -84,7 +93,7 @@ impl<M: Payload> Stream for Streaming<M> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let frame = std::task::ready!(self.frames.poll_next_unpin(context));
-        Poll::Ready(frame.map(|frame| decode(frame?)))
+        Poll::Ready(frame.map(|frame| M::read(frame?)))
     }
 }
 
@@ -98,7 +107,7 @@ pub(crate) trait Incoming: Sized + Send + 'static {
 
 impl<M: Payload> Incoming for M {
     async fn receive(frames: Frames) -> Result<M, Status> {
-        decode(only_frame(frames).await?)
+        M::read(only_frame(frames).await?)
     }
 }
 
@@ -115,11 +124,6 @@ fn only_frame(mut frames: Frames) -> BoxFuture<'static, Result<Bytes, Status>> {
         frames.trailers().await?;
         frame.ok_or_else(|| Status::internal("the call ended without a message"))
     })
-}
-
-/// gRPC's specification assigns the code `INTERNAL` to a message that can't be parsed.
-fn decode<M: Payload>(frame: Bytes) -> Result<M, Status> {
-    M::read(frame).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Encodes any [`Payload`], and leaves decoding to the receiver.

@@ -15,9 +15,8 @@ use dray_model::Backoff;
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_pki::connect::{ChannelError, ExpectedPeer};
 use dray_pki::tls::Credentials;
-use dray_proto::internal::agent_message::Message;
 use dray_proto::internal::session_service_client::SessionServiceClient;
-use dray_proto::internal::{AgentMessage, Hello, SchedulerMessage};
+use dray_proto::messages::{AgentMessage, Hello, SchedulerMessage};
 use dray_proto::rpc::Streaming;
 use dray_proto::status::{Reason, cause, is_distrust, leader_hint};
 use tokio::sync::mpsc;
@@ -237,7 +236,7 @@ async fn request_session(
         SessionServiceClient::new(channel).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
     let (sender, outgoing) = mpsc::channel(SEND_QUEUE_CAPACITY);
     // Cannot fail: the queue is empty and its receiver is still in scope.
-    let _ = sender.try_send(AgentMessage { message: Some(Message::Hello(hello.clone())) });
+    let _ = sender.try_send(AgentMessage::Hello(Box::new(hello.clone())));
 
     match timeout(limit, client.attach(ReceiverStream::new(outgoing))).await {
         Ok(Ok(response)) => {

@@ -7,14 +7,18 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use dray_discovery::{LeaderDiscovery, LeaderSession};
-use dray_model::assignment::{Assignment, AssignmentDiff};
+use dray_model::TaskId;
+use dray_model::assignment::Assignment;
+use dray_model::node::{Capabilities, NodeInfo};
+use dray_model::resources::ResourceAmounts;
+use dray_model::usage::{NodeUsage, TaskUsage};
 use dray_pki::tls::Credentials;
-use dray_proto::{internal as wire, v1};
+use dray_proto::messages::{
+    AgentMessage, CatalogApplied, Heartbeat, Hello, SchedulerMessage, UsageReport,
+};
 use tokio::sync::Semaphore;
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::transport::Endpoint;
-use wire::agent_message::Message as ToScheduler;
-use wire::scheduler_message::Message as FromScheduler;
 
 use crate::report::Reported;
 
@@ -51,12 +55,10 @@ async fn run_session(
 ) -> Result<()> {
     let permit = permits.acquire().await?;
     let LeaderSession { sender, mut receiver, .. } =
-        search.attach(hello(name, number), ATTACH_TIMEOUT).await?;
+        search.attach(hello(name, number)?, ATTACH_TIMEOUT).await?;
     drop(permit);
 
-    let send = |message| sender.send(wire::AgentMessage { message: Some(message) });
-    let first = receiver.message().await?.and_then(|first| first.message);
-    let Some(FromScheduler::Welcome(welcome)) = first else {
+    let Some(SchedulerMessage::Welcome(welcome)) = receiver.message().await? else {
         bail!("the scheduler did not start the session with a welcome message")
     };
 
@@ -74,36 +76,28 @@ async fn run_session(
     let mut sequence = 0;
 
     // A hollow node routes no traffic, so no stopping task needs to wait for it.
-    send(ToScheduler::CatalogApplied(wire::CatalogApplied {
-        index: u64::MAX,
-        wants_confirmation: false,
-    }))
-    .await?;
+    let applied = CatalogApplied { index: u64::MAX, wants_confirmation: false };
+    sender.send(AgentMessage::CatalogApplied(applied)).await?;
 
     loop {
         // Cancel-safe: every arm only waits, so canceling one loses nothing.
         tokio::select! {
-            _ = samples.tick() => send(ToScheduler::Usage(usage(&assignment))).await?,
+            _ = samples.tick() => sender.send(AgentMessage::Usage(usage(&assignment))).await?,
             _ = beats.tick() => {
                 sequence += 1;
                 let generation = assignment.generation;
-                send(ToScheduler::Heartbeat(wire::Heartbeat {
-                    sequence,
-                    generation,
-                    is_unanswered: false,
-                }))
-                .await?;
+                let heartbeat = Heartbeat { sequence, generation, is_unanswered: false };
+                sender.send(AgentMessage::Heartbeat(heartbeat)).await?;
             }
             received = receiver.message() => {
-                match received?.and_then(|received| received.message) {
-                    Some(FromScheduler::Full(full)) => assignment = full.try_into()?,
-                    Some(FromScheduler::Diff(diff)) =>
-                        assignment.apply(AssignmentDiff::try_from(diff)?)?,
+                match received? {
+                    Some(SchedulerMessage::Full(full)) => assignment = full,
+                    Some(SchedulerMessage::Diff(diff)) => assignment.apply(diff)?,
                     Some(_) => continue,
                     None => return Ok(()),
                 }
                 if let Some(report) = reported.next(&assignment) {
-                    send(ToScheduler::Report(report)).await?;
+                    sender.send(AgentMessage::Report(report)).await?;
                 }
             }
         }
@@ -112,48 +106,42 @@ async fn run_session(
 
 /// Simulates resource usage: up to one CPU and 1 GiB per task, derived from the task's ordinal in
 /// its workload.
-fn usage(assignment: &Assignment) -> wire::UsageReport {
-    let used = |task: &dray_model::TaskId| {
-        let permille = u64::from(task.slot) * 37 % 1000;
-        let working_set_bytes = permille << 20;
-        let unreclaimable_bytes = permille << 20;
-        (
-            task.to_string(),
-            v1::TaskUsage {
-                cpu_millis: permille,
-                working_set_bytes,
-                unreclaimable_bytes,
-                ..Default::default()
-            },
-        )
-    };
+fn usage(assignment: &Assignment) -> UsageReport {
+    let tasks = assignment.tasks.keys().map(|task| (task.clone(), task_usage(task)));
+    UsageReport::without_histories(NodeUsage { tasks: tasks.collect(), ..NodeUsage::default() })
+}
 
-    wire::UsageReport { tasks: assignment.tasks.keys().map(used).collect(), ..Default::default() }
+fn task_usage(task: &TaskId) -> TaskUsage {
+    let permille = u64::from(task.slot) * 37 % 1000;
+    TaskUsage {
+        cpu_millis: permille,
+        working_set_bytes: permille << 20,
+        unreclaimable_bytes: permille << 20,
+        ..TaskUsage::default()
+    }
 }
 
 /// Builds a simulated node's registration message, for a machine with 64 CPUs and 256 GiB of
 /// memory. Its addresses are fake, and nothing is ever sent to them.
-fn hello(name: &str, number: u32) -> wire::Hello {
+fn hello(name: &str, number: u32) -> Result<Hello> {
     let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 0)) + number);
-    let capacity = v1::ResourceAmounts {
+    let capacity = ResourceAmounts {
         cpu_millis: 64_000,
         memory_bytes: 256 << 30,
         pids: 100_000,
         disk_bytes: 0,
     };
 
-    wire::Hello {
-        name: name.into(),
+    let info = NodeInfo {
         boot_id: "hollow".into(),
-        capacity: Some(capacity),
-        peer_address: SocketAddr::from((address, 7100)).to_string(),
-        underlay_ip: address.to_string(),
-        capabilities: Some(v1::NodeCapabilities {
+        labels: Default::default(),
+        capacity,
+        peer_address: (address, 7100).into(),
+        underlay_ip: address,
+        capabilities: Capabilities {
             agent_version: env!("CARGO_PKG_VERSION").into(),
-            ..v1::NodeCapabilities::default()
-        }),
-        protocol: dray_proto::version::newest(dray_proto::version::AGENT_PROTOCOL),
-        oldest_protocol: dray_proto::version::AGENT_PROTOCOL,
-        ..wire::Hello::default()
-    }
+            ..Capabilities::default()
+        },
+    };
+    Ok(Hello::new(name.parse()?, info))
 }

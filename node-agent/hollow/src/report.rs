@@ -8,7 +8,7 @@ use dray_model::assignment::{Assignment, ImageReport, MigrationReport, TaskRepor
 use dray_model::ids::{Epoch, MigrationId, TaskId};
 use dray_model::migration::{MigrationStats, Milestone};
 use dray_model::task::TaskPhase;
-use dray_proto::internal::Report;
+use dray_proto::messages::Report;
 
 /// The tasks, container images and migrations already reported in the current session with the
 /// scheduler.
@@ -24,9 +24,9 @@ impl Reported {
     /// and stop instantly, container images are present immediately, and every migration fails.
     pub(crate) fn next(&mut self, assignment: &Assignment) -> Option<Report> {
         let report = Report {
-            tasks: self.tasks(assignment).into_iter().map(Into::into).collect(),
-            images: self.images(assignment).into_iter().map(Into::into).collect(),
-            migrations: self.migrations(assignment).into_iter().map(Into::into).collect(),
+            tasks: self.tasks(assignment),
+            images: self.images(assignment),
+            migrations: self.migrations(assignment),
             ..Report::default()
         };
         let has_changes =

@@ -16,18 +16,15 @@ use dray_agent_core::report::checkpoint_file_reports;
 use dray_discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
 use dray_host::clock::unix_ms;
 use dray_linux::clock::boot_ms;
-use dray_model::assignment::{
-    Assignment, AssignmentDiff, ImageReport, ReplicaReport, ReplicationOutcome,
-};
-use dray_model::ids::{CheckpointName, MigrationId};
+use dray_model::VolumeDir;
+use dray_model::assignment::{Assignment, ImageReport, ReplicaReport, ReplicationOutcome};
+use dray_model::ids::CheckpointName;
 use dray_model::node_probe::{NodeProbe, ProbeFailures};
-use dray_model::{LogPosition, VolumeDir};
-use dray_proto::convert::{histories_from_wire, report_with_histories};
-use dray_proto::internal::agent_message::Message as ToScheduler;
-use dray_proto::internal::scheduler_message::Message as FromScheduler;
-use dray_proto::internal::{
-    AgentMessage, CatalogApplied, Heartbeat, Hello, Renewal, Report, SchedulerMessage,
-    TransferProgress, VolumeOnDisk, Welcome,
+use dray_model::volume::StoredVolume;
+use dray_proto::internal::Renewal;
+use dray_proto::messages::{
+    AgentMessage, CatalogApplied, Heartbeat, Hello, Report, SchedulerMessage, TransferProgress,
+    UsageReport,
 };
 use dray_proto::rpc::Streaming;
 use tokio::sync::{mpsc, watch};
@@ -38,7 +35,6 @@ use crate::handle::{NodeMessage, publish};
 use crate::instance::stored_volumes;
 use crate::machine::NodeAddressing;
 use crate::monitoring::usage;
-use crate::transfer::LiveProgress;
 
 /// Timeout for a scheduler to accept the connection and to send its welcome message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
@@ -105,7 +101,7 @@ async fn attach(
     is_on_hold: bool,
 ) -> Result<Session> {
     update.shares.mark_unchanged();
-    let hello = (agent.machine.config.name.clone(), agent.machine.current_info());
+    let hello = Hello::new(agent.machine.config.name.clone(), agent.machine.current_info());
     let volumes = agent.machine.blocking(stored_volumes).await;
     // The list only adds volumes to the Raft log, so omitting it is safe. A node with a bad disk
     // can still connect and be drained.
@@ -121,20 +117,15 @@ async fn attach(
     let stored = |image: &Metadata| {
         let modified_ms =
             image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000);
-        VolumeOnDisk {
+        StoredVolume {
             size_bytes: image.len(),
             modified_ms: u64::try_from(modified_ms).unwrap_or(0),
         }
     };
-    let volumes = volumes.into_iter().map(|(dir, image)| (dir.into(), stored(&image))).collect();
+    let volumes = volumes.into_iter().map(|(dir, image)| (dir, stored(&image))).collect();
 
-    let assignment = if is_on_hold { Some(last_assignment(agent).await.into()) } else { None };
-    let hello = Hello {
-        seen: agent.node.assignment().position.map(Into::into),
-        volumes,
-        assignment,
-        ..hello.into()
-    };
+    let assignment = if is_on_hold { Some(last_assignment(agent).await) } else { None };
+    let hello = Hello { seen: agent.node.assignment().position, volumes, assignment, ..hello };
     let LeaderSession { scheduler, sender, receiver } =
         search.attach(hello, WELCOME_TIMEOUT).await?;
     let session = Session::start(agent.clone(), sender, receiver, update).await?;
@@ -189,19 +180,17 @@ impl Session {
         let first = timeout(WELCOME_TIMEOUT, incoming.message())
             .await
             .context("timed out waiting for the scheduler's welcome message")??;
-        let Some(FromScheduler::Welcome(welcome)) = first.and_then(|first| first.message) else {
+        let Some(SchedulerMessage::Welcome(welcome)) = first else {
             bail!("scheduler did not send a welcome message");
         };
 
         // The scheduler has already checked the log position. Check again, because this node's
         // containers are at stake.
-        let position: LogPosition = welcome
-            .position
-            .context("scheduler's welcome message has no Raft log position")?
-            .into();
+        let position =
+            welcome.position.context("scheduler's welcome message has no Raft log position")?;
         agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
 
-        let place = parse_addressing(&welcome)?;
+        let place = NodeAddressing { cidr: welcome.cluster_cidr, overlay_ip: welcome.overlay_ip };
         agent.contact.welcome(welcome.lease_ms);
         agent.node.send(NodeMessage::Joined { place }).await;
         Ok(Session {
@@ -243,9 +232,7 @@ impl Session {
                 // All arms are cancel-safe: pending messages and changes are kept until polled
                 // again, and a missed tick fires immediately.
                 received = self.incoming.message() => match received? {
-                    Some(SchedulerMessage { message: Some(message) }) =>
-                        self.handle_message(message).await?,
-                    Some(SchedulerMessage { message: None }) => {}
+                    Some(message) => self.handle_message(message).await?,
                     None => return Ok(()),
                 },
                 _ = beat.tick() => self.send_heartbeat().await?,
@@ -283,7 +270,7 @@ impl Session {
                 _ = usage.changed() =>
                     has_sent_histories |= self.report_usage(has_sent_histories).await?,
                 now = changed(&mut self.sources.disk_pressure) => {
-                    self.send(ToScheduler::Report(Report {
+                    self.send(AgentMessage::Report(Report {
                         disk_pressure: now?,
                         ..Report::default()
                     }))
@@ -293,30 +280,29 @@ impl Session {
         }
     }
 
-    async fn handle_message(&mut self, message: FromScheduler) -> Result<()> {
+    async fn handle_message(&mut self, message: SchedulerMessage) -> Result<()> {
         match message {
-            FromScheduler::Welcome(_) => bail!("scheduler sent a duplicate welcome message"),
-            FromScheduler::Full(full) => {
-                self.assignment = full.try_into()?;
+            SchedulerMessage::Welcome(_) => bail!("scheduler sent a duplicate welcome message"),
+            SchedulerMessage::Full(full) => {
+                self.assignment = full;
                 self.forward_assignment(true).await?;
             }
-            FromScheduler::Diff(diff) => {
-                let diff = AssignmentDiff::try_from(diff)?;
+            SchedulerMessage::Diff(diff) => {
                 let meets_peers = !diff.peers.is_empty();
                 self.assignment.apply(diff)?;
                 self.forward_assignment(meets_peers).await?;
             }
-            FromScheduler::Histories(histories) => {
-                usage::adopt(&self.sources.usage, histories_from_wire(&histories, unix_ms()))
+            SchedulerMessage::Histories(histories) => {
+                usage::adopt(&self.sources.usage, histories.import(unix_ms()))
             }
-            FromScheduler::Renewal(renewal) => self.renew(&renewal)?,
-            FromScheduler::CatalogConfirmed(index) => {
+            SchedulerMessage::Renewal(renewal) => self.renew(&renewal)?,
+            SchedulerMessage::CatalogConfirmed(index) => {
                 publish(&self.agent.deregistration.confirmed, index)
             }
             // Renewing the lease thaws fenced containers, which must wait until the full assignment
             // has arrived.
-            FromScheduler::HeartbeatAck(_) if self.assignment.generation == 0 => {}
-            FromScheduler::HeartbeatAck(ack) => {
+            SchedulerMessage::HeartbeatAck(_) if self.assignment.generation == 0 => {}
+            SchedulerMessage::HeartbeatAck(ack) => {
                 let later = self.pending_heartbeats.split_off(&(ack.sequence + 1));
                 let answered = std::mem::replace(&mut self.pending_heartbeats, later);
                 if let Some(sent_ms) = answered.get(&ack.sequence) {
@@ -385,7 +371,7 @@ impl Session {
         self.pending_heartbeats.insert(self.sequence, now_ms);
 
         let generation = self.agent.node.assignment().generation;
-        self.send(ToScheduler::Heartbeat(Heartbeat {
+        self.send(AgentMessage::Heartbeat(Heartbeat {
             sequence: self.sequence,
             generation,
             is_unanswered,
@@ -395,15 +381,15 @@ impl Session {
 
     async fn report_catalog(&self, wants_confirmation: bool) -> Result<()> {
         let index = *self.agent.deregistration.applied.borrow();
-        self.send(ToScheduler::CatalogApplied(CatalogApplied { index, wants_confirmation })).await
+        self.send(AgentMessage::CatalogApplied(CatalogApplied { index, wants_confirmation })).await
     }
 
     async fn report_status(&mut self, now: Arc<StatusReports>) -> Result<()> {
         let update = now.since(&self.sent.reports);
         self.sent.reports = now;
-        let tasks = update.tasks.into_values().map(Into::into).collect();
-        let migrations = update.migrations.into_values().map(Into::into).collect();
-        let checkpoints = update.checkpoints.into_values().map(Into::into).collect();
+        let tasks = update.tasks.into_values().collect();
+        let migrations = update.migrations.into_values().collect();
+        let checkpoints = update.checkpoints.into_values().collect();
         self.report(Report { tasks, migrations, checkpoints, ..Report::default() }).await
     }
 
@@ -413,11 +399,7 @@ impl Session {
         let Some(now) = now else { return Ok(()) };
         let messages =
             now.iter().map(|(probe, message)| (probe.to_string(), message.clone())).collect();
-        self.report(Report {
-            failures: Some(dray_proto::internal::ProbeFailures { messages }),
-            ..Report::default()
-        })
-        .await?;
+        self.report(Report { failures: Some(messages), ..Report::default() }).await?;
 
         if now.contains_key(&NodeProbe::Disk) {
             tokio::time::sleep(self.heartbeat).await;
@@ -430,7 +412,7 @@ impl Session {
         let new = now.iter().filter(|(name, image)| self.sent.images.get(*name) != Some(image));
         let gone = self.sent.images.iter().filter(|(name, _)| !now.contains_key(*name));
         let gone = gone.map(|(_, image)| ImageReport { removed: true, ..image.clone() });
-        let images = new.map(|(_, image)| image.clone()).chain(gone).map(Into::into).collect();
+        let images = new.map(|(_, image)| image.clone()).chain(gone).collect();
         self.sent.images = now;
         self.report(Report { images, ..Report::default() }).await
     }
@@ -438,20 +420,18 @@ impl Session {
     async fn report_checkpoints(&mut self, now: BTreeMap<CheckpointName, String>) -> Result<()> {
         let all_checkpoints = self.sent.checkpoints.is_none();
         let sent = self.sent.checkpoints.take().unwrap_or_default();
-        let changes = checkpoint_file_reports(
+        let checkpoints = checkpoint_file_reports(
             &now,
             &sent,
             &self.assignment,
             self.agent.machine.config.listen,
         );
-        let checkpoints = changes.into_iter().map(Into::into).collect();
         self.sent.checkpoints = Some(now);
         self.report(Report { checkpoints, all_checkpoints, ..Report::default() }).await
     }
 
     async fn report_volumes(&mut self, now: BTreeSet<VolumeDir>) -> Result<()> {
-        let discarded_volumes =
-            now.difference(&self.sent.discarded_volumes).map(ToString::to_string).collect();
+        let discarded_volumes = now.difference(&self.sent.discarded_volumes).cloned().collect();
         self.sent.discarded_volumes = now;
         self.report(Report { discarded_volumes, ..Report::default() }).await
     }
@@ -466,7 +446,7 @@ impl Session {
         });
         let new =
             new.map(|(dir, outcome)| ReplicaReport { dir: dir.clone(), outcome: outcome.clone() });
-        let replicas = new.map(Into::into).collect();
+        let replicas = new.collect();
         self.sent.replicas = now;
         self.report(Report { replicas, ..Report::default() }).await
     }
@@ -476,20 +456,25 @@ impl Session {
     async fn report_usage(&self, has_sent_histories: bool) -> Result<bool> {
         let report = match &*self.sources.usage.borrow() {
             histories if histories.other.is_none() => return Ok(false),
-            histories if has_sent_histories => (&histories.last()).into(),
-            histories => report_with_histories(histories),
+            histories if has_sent_histories => UsageReport::without_histories(histories.last()),
+            histories => UsageReport::with_histories(histories),
         };
-        self.send(ToScheduler::Usage(report)).await.map(|()| true)
+        self.send(AgentMessage::Usage(report)).await.map(|()| true)
     }
 
     /// Reports the transfer progress of ongoing migrations, if any.
     async fn report_progress(&self) -> Result<()> {
-        let progress = |(id, live): (&MigrationId, &LiveProgress)| (*id, live.current()).into();
-        let migrations: Vec<_> = self.sources.transfers.borrow().iter().map(progress).collect();
+        let migrations: TransferProgress = self
+            .sources
+            .transfers
+            .borrow()
+            .iter()
+            .map(|(id, live)| (*id, live.current()))
+            .collect();
         if migrations.is_empty() {
             return Ok(());
         }
-        self.send(ToScheduler::Progress(TransferProgress { migrations })).await
+        self.send(AgentMessage::Progress(migrations)).await
     }
 
     /// Sends a report unless it is empty.
@@ -497,13 +482,12 @@ impl Session {
         if report == Report::default() {
             Ok(())
         } else {
-            self.send(ToScheduler::Report(report)).await
+            self.send(AgentMessage::Report(report)).await
         }
     }
 
-    async fn send(&self, message: ToScheduler) -> Result<()> {
-        let sent = self.outgoing.send(AgentMessage { message: Some(message) }).await;
-        sent.context("the connection to the leader is closed")
+    async fn send(&self, message: AgentMessage) -> Result<()> {
+        self.outgoing.send(message).await.context("the connection to the leader is closed")
     }
 }
 
@@ -511,14 +495,4 @@ impl Session {
 async fn changed<T: Clone>(source: &mut watch::Receiver<T>) -> Result<T> {
     source.changed().await?;
     Ok(source.borrow_and_update().clone())
-}
-
-fn parse_addressing(welcome: &Welcome) -> Result<NodeAddressing> {
-    Ok(NodeAddressing {
-        cidr: welcome.cluster_cidr.parse().map_err(|e: String| anyhow::anyhow!(e))?,
-        overlay_ip: welcome
-            .overlay_ip
-            .parse()
-            .context("invalid overlay_ip in the welcome message")?,
-    })
 }

@@ -9,8 +9,8 @@ use anyhow::{Result, ensure};
 use dray_linux::error::OsContext as _;
 use dray_model::NodeName;
 use dray_model::ids::CheckpointName;
-use dray_proto::convert::to_json;
-use dray_proto::internal::{FetchCheckpointRequest, StoredCheckpoint};
+use dray_proto::internal::FetchCheckpointRequest;
+use dray_proto::messages::StoredCheckpoint;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::import_checkpoint_request::Message;
 use dray_proto::v1::{Chunk, ImportCheckpointRequest};
@@ -160,9 +160,9 @@ fn adopt(
     checkpoints.expected.insert(name.clone());
     checkpoints.store.commit_new(path, name, &file)?;
     Ok(StoredCheckpoint {
-        subject: to_json(&header.subject),
-        file: Some(file.into()),
-        stats: Some(trailer.stats.into()),
-        capabilities: Some(header.capabilities.into()),
+        subject: header.subject,
+        file,
+        stats: trailer.stats,
+        capabilities: header.capabilities,
     })
 }

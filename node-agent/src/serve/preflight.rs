@@ -8,6 +8,7 @@ use dray_model::ids::{Epoch, InstanceId, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::{MigrationEngine, MigrationMode};
 use dray_proto::internal::{PreflightRequest, PreflightResponse};
+use dray_proto::json::from_json;
 use dray_proto::v1::PreflightFinding;
 use dray_proto::v1::Severity;
 use tonic::Status;
@@ -26,10 +27,7 @@ pub(super) async fn preflight(
 ) -> Result<PreflightResponse, Status> {
     let task: TaskId = request.task.parse().map_err(rpc::invalid_argument)?;
     let target: NodeName = request.target.parse().map_err(rpc::invalid_argument)?;
-    let params = request
-        .params
-        .ok_or_else(|| Status::invalid_argument("migration parameters are missing"))?;
-    let params = MigrationParams::try_from(params).map_err(rpc::invalid_argument)?;
+    let params: MigrationParams = from_json(&request.params, "params")?;
     let id = InstanceId { task: task.clone(), epoch: Epoch(request.epoch) };
 
     let machine = &source.machine;

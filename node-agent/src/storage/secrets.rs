@@ -18,8 +18,8 @@ use dray_model::ids::InstanceId;
 use dray_model::secret::{OnChange, SecretRef};
 use dray_model::spec::Container;
 use dray_pki::connect::ExpectedPeer;
+use dray_proto::internal::SecretContent;
 use dray_proto::internal::node_secret_service_client::NodeSecretServiceClient;
-use dray_proto::internal::{SecretContent, SecretSource};
 use parking_lot::Mutex;
 pub(crate) use store::SecretMounts;
 use store::{SecretStore, SecretValues};
@@ -153,7 +153,7 @@ impl Secrets {
             .credentials
             .channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
         let mut client = NodeSecretServiceClient::new(channel);
-        let answer = timeout(FETCH_TIMEOUT, client.fetch(SecretSource::from(source.clone()))).await;
+        let answer = timeout(FETCH_TIMEOUT, client.fetch(source.clone())).await;
         let answer =
             answer.with_context(|| format!("request to scheduler {scheduler} timed out"))?;
         Ok(answer.map_err(|status| anyhow!("{scheduler}: {}", status.message()))?.into_inner())

@@ -53,9 +53,12 @@ pub struct ServiceTask {
     pub ready: bool,
     /// Whether the task's container is gone and no replacement is running yet. Existing connections
     /// to it are dead.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub gone: bool,
     /// The Raft log index at which the task was told to stop, or zero.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub stop_index: u64,
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub floating_ip: Option<Ipv4Addr>,
 }
 
@@ -67,7 +70,7 @@ impl Service {
 }
 
 /// An update to a node's copy of the service catalog.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatalogChange {
     /// Whether this is the full service catalog, which replaces all previous state, instead of a
     /// diff.
@@ -81,9 +84,9 @@ pub struct CatalogChange {
     pub nodes: Option<BTreeMap<Ipv4Addr, CatalogNode>>,
 }
 
-/// A part of a change ends after this many services, tasks and ports. Each takes at most 150 bytes,
+/// A part of a change ends after this many services, tasks and ports. Each takes at most 220 bytes,
 /// so a part fits into gRPC's default 4 MiB, also with the largest service at its end.
-const PART_ITEMS: usize = 8192;
+const PART_ITEMS: usize = 4096;
 
 impl CatalogChange {
     /// Takes as much of the change as fits into one message, and leaves the rest.

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ids::TaskId;
+
 /// A record of something that happened to an object in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
@@ -28,6 +30,16 @@ pub struct Event {
     /// When a repeated event first occurred, in Unix milliseconds. Zero if it has not repeated.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub first_ms: u64,
+}
+
+/// A warning from a node's agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentWarning {
+    /// One CamelCase word.
+    pub reason: String,
+    pub message: String,
+    /// The task that gets the event instead of the node.
+    pub task: Option<TaskId>,
 }
 
 /// Truncates a message to `max_bytes` by removing its middle. This keeps the reason at the start

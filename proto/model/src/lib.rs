@@ -51,6 +51,7 @@ mod text;
 pub mod update;
 pub mod usage;
 pub mod validate;
+mod variants;
 pub mod volume;
 pub mod workload;
 

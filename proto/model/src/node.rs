@@ -234,6 +234,7 @@ pub struct Capabilities {
     /// Number of CPUs.
     pub cpus: u32,
     /// The dirty page tracking methods that the node supports as a migration source and target.
+    #[serde(deserialize_with = "crate::variants::known_set")]
     pub dirty_tracking: BTreeSet<DirtyTracking>,
     pub cpu_features: CpuFeatures,
     /// The host directories that containers may mount. The value is true if the directory has the

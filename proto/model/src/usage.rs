@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::ids::TaskId;
 use crate::resources::ResourceAmounts;
 
@@ -40,7 +42,7 @@ const WAITING_PERMILLE: u32 = 100;
 pub const UNMET_DEMAND_FACTOR: f32 = 1.05;
 
 /// One task's resource usage since its node's last report.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskUsage {
     /// CPU usage in millicores.
     pub cpu_millis: u64,
@@ -51,6 +53,7 @@ pub struct TaskUsage {
     pub memory_pressure_permille: Option<u32>,
     /// Whether the task runs at its own CPU limit, so that migrating it to another node would not
     /// give it more CPU.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub is_at_limit: bool,
     /// Memory usage excluding inactive page cache, as `kubectl top` shows it.
     pub working_set_bytes: u64,
@@ -58,11 +61,12 @@ pub struct TaskUsage {
     /// processes.
     pub unreclaimable_bytes: u64,
     /// The space in use on the task's volumes.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub volume_bytes: u64,
 }
 
 /// Resource usage of a node's tasks and other processes since its last report.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeUsage {
     /// The usage of each task that has run for the whole reporting interval.
     pub tasks: BTreeMap<TaskId, TaskUsage>,

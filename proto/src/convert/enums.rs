@@ -6,7 +6,7 @@ use dray_model::{
 };
 
 use super::ValidationError;
-use crate::{internal, v1};
+use crate::v1;
 
 /// Implements the conversions between a model enum and a protobuf enum, whose `UNSPECIFIED` is an
 /// error. A variant whose protobuf name differs is written `Model = Wire`.
@@ -46,7 +46,6 @@ enums! {
     maintenance::MaintenancePhase = v1::MaintenancePhase {
         Running, Paused, Failed, Completed, Canceled
     }
-    migration::FreezeTrigger = internal::FreezeTrigger { WhenReady, Wait, Now }
     migration::MigrationPhase = v1::MigrationPhase {
         Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored,
         Committed, Resumed, Filled, Cleaned, Aborted
@@ -56,7 +55,6 @@ enums! {
     node::Liveness = v1::Liveness { Ready, Lost }
     secret::OnChange = v1::OnChange { Restart, Update }
     secret::PutMode = v1::PutMode { Replace, Merge, Create }
-    secret::SecretKind = internal::SecretKind { Secret, Config, Registry }
     spec::Egress = v1::Egress { All, None }
     spec::MigrationFallback = v1::MigrationFallback { None, Restart }
     spec::MigrationMode = v1::MigrationMode {

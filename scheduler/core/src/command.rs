@@ -12,7 +12,7 @@ use dray_model::balancer::{BalancerMode, QuietHours};
 use dray_model::checkpoint::{
     CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject,
 };
-use dray_model::event::EventLevel;
+use dray_model::event::{AgentWarning, EventLevel};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::ImageCharge;
 use dray_model::maintenance::MaintenanceSpec;
@@ -539,16 +539,6 @@ pub enum MaintenanceChange {
         attempt: u64,
         message: String,
     },
-}
-
-/// A warning from a node's agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentWarning {
-    /// One CamelCase word.
-    pub reason: String,
-    pub message: String,
-    /// The task that gets the event instead of the node.
-    pub task: Option<TaskId>,
 }
 
 /// What has changed on a node, according to its agent.

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use dray_model::checkpoint::{Checkpoint, CheckpointOrigin};
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::spec::Labels;
-use dray_proto::convert::subject_from_json;
-use dray_proto::internal::{FetchCheckpointRequest, StoredCheckpoint};
+use dray_proto::internal::FetchCheckpointRequest;
+use dray_proto::messages::StoredCheckpoint;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::checkpoints::{chain, restorable};
@@ -141,13 +141,12 @@ impl Api {
         name: CheckpointName,
         imported: StoredCheckpoint,
     ) -> RpcResult<wire::Checkpoint> {
-        let incomplete = |field| invalid(field, format!("is missing in the response from {node}"));
         let op = Op::ImportCheckpoint(ImportedCheckpoint {
             name,
-            subject: Box::new(subject_from_json(&imported.subject)?),
-            file: imported.file.ok_or_else(|| incomplete("file"))?.into(),
-            stats: imported.stats.unwrap_or_default().into(),
-            needs: Box::new(imported.capabilities.unwrap_or_default().into()),
+            subject: Box::new(imported.subject),
+            file: imported.file,
+            stats: imported.stats,
+            needs: Box::new(imported.capabilities),
             node,
         });
         self.add_checkpoint(op, WriteOptions::default()).await

@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use dray_api::Object;
 use dray_host::clock::unix_ms;
 use dray_model::Node;
-use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
 use dray_model::image::{Image, ImageCharge, PullPolicy, normalized};
 use dray_model::spec::Template;
 use dray_proto::internal::StoredImage;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
+use dray_proto::json::check_image_name;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::command::ImportedImage;
@@ -248,14 +248,7 @@ impl Api {
         image: StoredImage,
         pulled_for: Option<String>,
     ) -> Result<wire::Image, Status> {
-        // Validate the node's response like an image report.
-        let reference = image.reference.clone();
-        let digest = image.digest.clone();
-        ImageReport::try_from(dray_proto::internal::ImageReport {
-            reference,
-            digest,
-            ..Default::default()
-        })?;
+        check_image_name(&image.reference, &image.digest)?;
 
         let bytes = image.size_bytes.saturating_add(image.unpacked_bytes);
         let op = Op::ImportImage(ImportedImage {

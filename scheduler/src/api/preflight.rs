@@ -8,6 +8,7 @@ use dray_api::spec::read_overrides;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::is_older;
 use dray_proto::internal::PreflightRequest;
+use dray_proto::json::to_json;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::Refusal;
 use dray_scheduler_core::place::{
@@ -125,7 +126,7 @@ fn prepare_preflight(
     let request = PreflightRequest {
         task: migration_request.task.to_string(),
         epoch,
-        params: Some(migration.params.into()),
+        params: to_json(&migration.params),
         target: migration.target.to_string(),
         target_address: target.peer_address.to_string(),
     };

@@ -7,8 +7,8 @@ use dray_api::manifest::Definition;
 use dray_model::image::registry_name;
 use dray_model::namespace;
 use dray_model::secret::{PutMode, SealedValues, Secret, SecretId, SecretKind, SecretRef};
+use dray_proto::internal::SecretContent;
 use dray_proto::internal::node_secret_service_server::NodeSecretService;
-use dray_proto::internal::{SecretContent, SecretSource};
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
@@ -178,9 +178,9 @@ impl Kind for wire::Config {
 }
 
 impl NodeSecretService for Api {
-    async fn fetch(&self, request: Request<SecretSource>) -> RpcResult<SecretContent> {
+    async fn fetch(&self, request: Request<SecretRef>) -> RpcResult<SecretContent> {
         let node = auth::node(&request)?;
-        let source = SecretRef::try_from(request.into_inner())?;
+        let source = request.into_inner();
         let values = self
             .read(|state| {
                 if !state.may_fetch(&node, &source) {

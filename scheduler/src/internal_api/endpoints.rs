@@ -135,11 +135,11 @@ impl EndpointsService {
 }
 
 impl wire::endpoint_service_server::EndpointService for EndpointsService {
-    type WatchStream = ReceiverStream<Result<wire::EndpointUpdateResponse, Status>>;
+    type WatchStream = ReceiverStream<Result<EndpointUpdate, Status>>;
 
     async fn watch(
         &self,
-        request: Request<Streaming<wire::EndpointSubscriptionRequest>>,
+        request: Request<Streaming<EndpointSubscription>>,
     ) -> RpcResult<Self::WatchStream> {
         let node = auth::node(&request)?;
         let mut requests = request.into_inner();
@@ -148,7 +148,6 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
             return Err(Status::deadline_exceeded(message));
         };
         let first = first?.ok_or_else(|| ValidationError::field("follow", "is required"))?;
-        let first = EndpointSubscription::try_from(first)?;
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         self.sync(first.allow_stale).await?;
 
@@ -192,7 +191,7 @@ struct NodeStream {
     /// Notified when there are endpoint updates to send.
     wake: Arc<Notify>,
     shared: Arc<Mutex<EndpointState>>,
-    queue: mpsc::Sender<Result<wire::EndpointUpdateResponse, Status>>,
+    queue: mpsc::Sender<Result<EndpointUpdate, Status>>,
     /// The node's position in the service catalog (all workloads and their tasks), if it subscribed
     /// to the catalog.
     catalog: Option<CatalogCursor>,
@@ -234,7 +233,7 @@ impl Drop for NodeStream {
 impl NodeStream {
     async fn run(
         mut self,
-        requests: Streaming<wire::EndpointSubscriptionRequest>,
+        requests: Streaming<EndpointSubscription>,
         too_old: impl Future<Output = ()>,
     ) {
         if let Err(status) = self.serve(requests, too_old).await {
@@ -245,7 +244,7 @@ impl NodeStream {
 
     async fn serve(
         &mut self,
-        mut requests: Streaming<wire::EndpointSubscriptionRequest>,
+        mut requests: Streaming<EndpointSubscription>,
         too_old: impl Future<Output = ()>,
     ) -> Result<(), Status> {
         tokio::pin!(too_old);
@@ -256,7 +255,7 @@ impl NodeStream {
             // wakeup.
             tokio::select! {
                 request = requests.message() => match request? {
-                    Some(request) => self.update_subscription(request.try_into()?)?,
+                    Some(request) => self.update_subscription(request)?,
                     None => return Ok(()),
                 },
                 () = self.wake.notified(), if !has_update => has_update = true,
@@ -280,12 +279,12 @@ impl NodeStream {
         followed.map_err(|error| Status::resource_exhausted(error.to_string()))
     }
 
-    fn next_response(&mut self) -> Result<wire::EndpointUpdateResponse, Status> {
+    fn next_response(&mut self) -> Result<EndpointUpdate, Status> {
         let mut shared = self.shared.lock();
         let pending = shared.subscribers.take_pending(self.id);
         let pending = pending
             .ok_or_else(|| Status::aborted("the node has opened a newer stream of endpoints"))?;
         let catalog = self.catalog.as_mut().and_then(|reader| reader.next_part(&shared.catalog));
-        Ok(EndpointUpdate { catalog, ..shared.map.look_up(pending) }.into())
+        Ok(EndpointUpdate { catalog, ..shared.map.look_up(pending) })
     }
 }

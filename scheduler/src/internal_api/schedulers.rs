@@ -3,10 +3,10 @@
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_proto::internal::raft_service_server::{self, RaftServiceServer};
 use dray_proto::internal::{
-    InitializeRequest, InitializeResponse, NodeUsageReport, RaftFrame, RaftSendResponse,
-    RaftStatusRequest, SubmitRequest, SubmitResponse, TransferProgress, TransfersRequest,
-    UsageRequest, VoterStatus,
+    InitializeRequest, InitializeResponse, RaftFrame, RaftSendResponse, RaftStatusRequest,
+    SubmitRequest, SubmitResponse, TransfersRequest, UsageRequest, VoterStatus,
 };
+use dray_proto::messages::{NodeUsageReport, TransferProgress};
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::{AuditEntry, ExportAuditLogRequest};
 use futures::stream::BoxStream;

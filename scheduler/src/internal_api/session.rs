@@ -17,13 +17,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use attached::ActiveSession;
-use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
+use dray_model::limits::{STATE_MESSAGE_BYTES_MAX, stored_bytes};
 use dray_model::node::NodeInfo;
 use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, VolumeDir};
 use dray_pki::tls::Certificate;
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
+use dray_proto::messages::{AgentMessage, Hello, SchedulerMessage, Welcome};
 use dray_proto::rpc::Streaming;
 use dray_scheduler_core::apply::plan_record_volumes;
 use dray_scheduler_core::state::HeldNode;
@@ -32,7 +33,6 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -42,8 +42,6 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 use tonic::{Request, Response, Status};
-use wire::agent_message::Message::Hello;
-use wire::scheduler_message::Message;
 use wire::session_service_server::{self, SessionServiceServer};
 
 use crate::access::auth;
@@ -64,9 +62,8 @@ const ELECTION_WAIT: Duration = Duration::from_secs(2);
 const SESSION_QUEUE_LEN: usize = 64;
 /// Maximum size of a session message from an agent.
 const SESSION_MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of a node agent's `Hello` message. Limited because the node description in it is
-/// stored in the replicated cluster state.
-const HELLO_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of a node's description of itself, which is stored in the replicated state.
+const NODE_INFO_BYTES_MAX: u64 = 256 << 10;
 
 type Relay = AbortOnDropHandle<std::io::Result<()>>;
 
@@ -155,6 +152,7 @@ impl SessionService {
         let leader = || self.cluster.not_leader();
         let signals = self.sessions.register(name, session, *protocol.end()).ok_or_else(leader)?;
         let welcome = self.cluster.handle().view(|state| self.welcome(state, name));
+        let welcome = welcome.ok_or_else(|| Status::aborted("the node has just been deleted"))?;
         Ok(Attachment { session, cluster_version, welcome, signals })
     }
 
@@ -172,18 +170,15 @@ impl SessionService {
         Ok(())
     }
 
-    fn welcome(&self, state: &State, name: &NodeName) -> wire::Welcome {
+    fn welcome(&self, state: &State, name: &NodeName) -> Option<Welcome> {
         let timing = self.sessions.timing();
-        wire::Welcome {
-            cluster_cidr: state.cidr().to_string(),
-            overlay_ip: state
-                .node(name)
-                .map(|node| node.overlay_ip.to_string())
-                .unwrap_or_default(),
+        Some(Welcome {
+            cluster_cidr: state.cidr(),
+            overlay_ip: state.node(name)?.overlay_ip,
             heartbeat_ms: timing.heartbeat_ms,
             lease_ms: timing.lease_ms,
-            position: state.identity().position().map(Into::into),
-        }
+            position: state.identity().position(),
+        })
     }
 }
 
@@ -222,12 +217,12 @@ struct Attachment {
     session: u64,
     /// The cluster version, read just before the node was registered.
     cluster_version: ClusterVersion,
-    welcome: wire::Welcome,
+    welcome: Welcome,
     signals: SessionSignals,
 }
 
 impl session_service_server::SessionService for SessionService {
-    type AttachStream = BoxStream<'static, Result<wire::SchedulerMessage, Status>>;
+    type AttachStream = BoxStream<'static, Result<SchedulerMessage, Status>>;
     type RelayStream = BoxStream<'static, Result<wire::RelayedBytes, Status>>;
 
     async fn relay(
@@ -249,18 +244,13 @@ impl session_service_server::SessionService for SessionService {
 
     async fn attach(
         &self,
-        request: Request<Streaming<wire::AgentMessage>>,
+        request: Request<Streaming<AgentMessage>>,
     ) -> RpcResult<Self::AttachStream> {
         let holder = auth::node(&request)?;
         let certificate = Certificate::of_request(&request)?;
         let mut messages = request.into_inner();
-        let mut hello = hello(&mut messages).await?;
-        let volumes = parse_volumes(std::mem::take(&mut hello.volumes));
-        let assignment = hello.assignment.take();
-        let protocol = hello.oldest_protocol..=hello.protocol;
-
-        let seen = hello.seen.map(Into::into);
-        let (name, info) = hello.try_into()?;
+        let Hello { name, info, protocol, oldest_protocol, seen, volumes, assignment } =
+            *hello(&mut messages).await?;
         if name != holder {
             return Err(auth::denied(format!(
                 "the certificate of {holder} is not valid for node {name}"
@@ -270,11 +260,7 @@ impl session_service_server::SessionService for SessionService {
         let key = certificate.key.id();
         if let Some(assignment) = assignment.filter(|_| self.cluster.handle().status().is_leader) {
             self.record_claims(&name, &key, &info).await?;
-            let report = HeldNode {
-                info: info.clone(),
-                assignment: assignment.try_into()?,
-                volumes: volumes.clone(),
-            };
+            let report = HeldNode { info: info.clone(), assignment, volumes: volumes.clone() };
             self.record_held_node(&name, report).await?;
         }
 
@@ -283,13 +269,13 @@ impl session_service_server::SessionService for SessionService {
         self.record_claims(&name, &key, &info).await?;
 
         let Attachment { session, cluster_version, welcome, signals } =
-            self.register(&name, info, protocol).await?;
+            self.register(&name, info, oldest_protocol..=protocol).await?;
         self.record_unknown_volumes(&name, volumes).await?;
         tracing::info!(node = %name, "agent attached");
 
         let (queue, responses) = mpsc::channel(SESSION_QUEUE_LEN);
         // This can't fail: the queue is empty and its receiver is still in scope.
-        let _ = queue.try_send(Ok(Message::Welcome(welcome).into()));
+        let _ = queue.try_send(Ok(SchedulerMessage::Welcome(welcome).into()));
         let mut attached = ActiveSession::new(
             (name, session, cluster_version),
             self.clone(),
@@ -298,37 +284,23 @@ impl session_service_server::SessionService for SessionService {
         );
         tokio::spawn(async move { attached.run(&mut messages, signals).await });
 
-        let responses = ReceiverStream::new(responses)
-            .map_ok(|message: Box<Message>| wire::SchedulerMessage { message: Some(*message) });
+        let responses =
+            ReceiverStream::new(responses).map_ok(|message: Box<SchedulerMessage>| *message);
         Ok(Response::new(responses.boxed()))
     }
 }
 
-fn parse_volumes(all: BTreeMap<String, wire::VolumeOnDisk>) -> BTreeMap<VolumeDir, StoredVolume> {
-    let parse = |(dir, wire::VolumeOnDisk { size_bytes, modified_ms }): (String, _)| {
-        Some((dir.parse().ok()?, StoredVolume { size_bytes, modified_ms }))
-    };
-    all.into_iter().filter_map(parse).collect()
-}
-
-/// Returns the size of what a `Hello` says about the node itself. The rest grows with its tasks.
-fn description_bytes(hello: &wire::Hello) -> usize {
-    let volumes = wire::Hello { volumes: hello.volumes.clone(), ..Default::default() };
-    hello.encoded_len()
-        - volumes.encoded_len()
-        - hello.assignment.as_ref().map_or(0, wire::Assignment::encoded_len)
-}
-
-async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
+async fn hello(messages: &mut Streaming<AgentMessage>) -> Result<Box<Hello>, Status> {
     let first = timeout(HELLO_TIMEOUT, messages.message()).await;
     let first = first.map_err(|_| {
         Status::deadline_exceeded("timed out waiting for the agent to describe its node")
     })??;
-    match first.and_then(|first| first.message) {
-        Some(Hello(hello)) if description_bytes(&hello) > HELLO_BYTES_MAX => {
-            Err(ValidationError::field("hello", format!("exceeds {HELLO_BYTES_MAX} bytes")).into())
+    match first {
+        Some(AgentMessage::Hello(hello)) if stored_bytes(&hello.info) > NODE_INFO_BYTES_MAX => {
+            Err(ValidationError::field("hello", format!("exceeds {NODE_INFO_BYTES_MAX} bytes"))
+                .into())
         }
-        Some(Hello(hello)) => Ok(hello),
+        Some(AgentMessage::Hello(hello)) => Ok(hello),
         Some(_) | None => Err(ValidationError::field("hello", "must be the first message").into()),
     }
 }

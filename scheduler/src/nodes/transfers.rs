@@ -2,17 +2,16 @@
 //! followers, and every scheduler shows it to users. It is kept only in memory, and a new leader
 //! receives it within a second.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dray_model::ids::MigrationId;
 use dray_model::migration::TransferStatus;
-use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
+use dray_proto::messages::TransferProgress;
 use dray_proto::rpc::Streaming;
 use tokio::sync::{mpsc, watch};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::cluster::Cluster;
 
@@ -23,14 +22,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// The latest reported progress of each running migration.
 #[derive(Debug, Clone, Default)]
 pub struct ProgressTracker {
-    latest: watch::Sender<ProgressByMigration>,
+    latest: watch::Sender<TransferProgress>,
 }
 
-/// Transfer progress by migration ID.
-pub type ProgressByMigration = BTreeMap<MigrationId, TransferStatus>;
-
 /// The sending half of the stream of migration progress from the Raft leader to a follower.
-pub type ProgressSender = mpsc::Sender<Result<wire::TransferProgress, Status>>;
+pub type ProgressSender = mpsc::Sender<Result<TransferProgress, Status>>;
 
 impl ProgressTracker {
     /// Records the progress that an agent reported for a migration.
@@ -55,7 +51,7 @@ impl ProgressTracker {
     }
 
     /// Subscribes to changes in the transfer progress of migrations.
-    pub fn subscribe(&self) -> watch::Receiver<ProgressByMigration> {
+    pub fn subscribe(&self) -> watch::Receiver<TransferProgress> {
         self.latest.subscribe()
     }
 
@@ -64,7 +60,7 @@ impl ProgressTracker {
         self.latest.borrow().get(&id).copied()
     }
 
-    fn replace(&self, progress_by_id: ProgressByMigration) {
+    fn replace(&self, progress_by_id: TransferProgress) {
         self.latest.send_if_modified(|old| {
             let changed = *old != progress_by_id;
             *old = progress_by_id;
@@ -73,23 +69,13 @@ impl ProgressTracker {
     }
 }
 
-/// Converts the progress of all migrations to its protobuf message.
-pub fn to_wire(progress_by_id: &ProgressByMigration) -> wire::TransferProgress {
-    let migrations = progress_by_id.iter().map(|(id, progress)| (*id, *progress).into());
-    wire::TransferProgress { migrations: migrations.collect() }
-}
-
-fn from_wire(message: wire::TransferProgress) -> Result<ProgressByMigration, ValidationError> {
-    message.migrations.into_iter().map(TryInto::try_into).collect()
-}
-
 /// Streams rate-limited migration progress updates to one Raft follower, until this scheduler loses
 /// leadership.
 pub async fn stream_to_follower(cluster: Cluster, transfers: ProgressTracker, to: ProgressSender) {
     let mut progress_by_id = transfers.subscribe();
     let mut raft_status = cluster.handle().subscribe_status();
     loop {
-        let message = to_wire(&progress_by_id.borrow_and_update());
+        let message = progress_by_id.borrow_and_update().clone();
         if to.send(Ok(message)).await.is_err() {
             return;
         }
@@ -118,22 +104,23 @@ pub async fn follow_leader(cluster: Cluster, transfers: ProgressTracker) {
     }
 }
 
-async fn copy(mut stream: Streaming<wire::TransferProgress>, transfers: &ProgressTracker) {
-    while let Ok(Some(message)) = stream.message().await {
-        match from_wire(message) {
-            Ok(progress_by_id) => transfers.replace(progress_by_id),
-            Err(error) => {
-                return tracing::warn!(
-                    %error,
-                    "received invalid migration progress from the leader"
-                );
+async fn copy(mut stream: Streaming<TransferProgress>, transfers: &ProgressTracker) {
+    loop {
+        match stream.message().await {
+            Ok(Some(progress_by_id)) => transfers.replace(progress_by_id),
+            Err(error) if error.code() == Code::InvalidArgument => {
+                tracing::warn!(%error, "received invalid migration progress from the leader");
+                return;
             }
+            Ok(None) | Err(_) => return,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use dray_proto::json::{from_json, to_json};
+
     use super::*;
 
     #[test]
@@ -146,7 +133,7 @@ mod tests {
         assert!(receiver.has_changed().unwrap());
 
         let progress_by_id = receiver.borrow_and_update().clone();
-        assert_eq!(from_wire(to_wire(&progress_by_id)).unwrap(), progress_by_id);
+        assert_eq!(from_json(&to_json(&progress_by_id), "json"), Ok(progress_by_id));
         transfers.record(MigrationId(1), progress);
         assert!(!receiver.has_changed().unwrap());
         transfers.retain(|id| id == MigrationId(1));

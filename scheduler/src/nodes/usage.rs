@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dray_model::NodeName;
+use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_model::usage::NodeUsage;
-use dray_proto::convert::{report_from_wire, report_with_histories};
+use dray_proto::internal::UsageRequest;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
-use dray_proto::internal::{NodeUsageReport, UsageRequest};
+use dray_proto::messages::{NodeUsageReport, UsageReport};
 use dray_scheduler_core::State;
 use dray_scheduler_core::load::{ClusterLoad, Metrics};
 use tonic::Status;
@@ -51,13 +52,8 @@ pub(crate) async fn with_metrics<T>(
         let mut metrics = Metrics::default();
         let now_ms = cluster.handle().now_ms(state);
         for NodeUsageReport { node, usage } in known.unwrap_or_default() {
-            if let Some(node) = node.parse().ok().and_then(|name| state.node(&name)) {
-                metrics.record(
-                    state,
-                    node,
-                    report_from_wire(&usage.unwrap_or_default(), now_ms),
-                    now_ms,
-                );
+            if let Some(node) = state.node(&node) {
+                metrics.record(state, node, usage.into_parts(now_ms), now_ms);
             }
         }
 
@@ -77,7 +73,10 @@ async fn fetch(leader: Channel, detail: UsageDetail<'_>) -> Result<Vec<NodeUsage
     let nodes = if let UsageDetail::HistoriesOf(nodes) = detail { nodes } else { &BTreeSet::new() };
     let nodes = nodes.iter().map(NodeName::to_string).collect();
     let request = UsageRequest { totals_only: detail == UsageDetail::Totals, nodes };
-    let mut stream = RaftServiceClient::new(leader).usage(request).await?.into_inner();
+
+    let mut client =
+        RaftServiceClient::new(leader).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
+    let mut stream = client.usage(request).await?.into_inner();
     let mut all = Vec::new();
     while let Some(node) = stream.message().await? {
         all.push(node);
@@ -98,12 +97,12 @@ pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<No
 
             let usage = if request.totals_only {
                 let Some(total) = metrics.total(node, now_ms) else { continue };
-                (&NodeUsage { other: total, ..NodeUsage::default() }).into()
+                UsageReport::without_histories(NodeUsage { other: total, ..NodeUsage::default() })
             } else {
                 let Some(histories) = metrics.of_node(state, node, now_ms) else { continue };
-                report_with_histories(&histories)
+                UsageReport::with_histories(&histories)
             };
-            reports.push(NodeUsageReport { usage: Some(usage), node: node.to_string() });
+            reports.push(NodeUsageReport { node: node.clone(), usage });
         }
         reports
     })

@@ -335,7 +335,7 @@ async fn container_that_no_node_checks_gets_a_warning() {
     let lab = TestCluster::start();
     // Nothing listens at this node's address.
     let mut hello = crate::agent::hello("node-1");
-    hello.capabilities.get_or_insert_default().kernel = "6.1".into();
+    hello.info.capabilities.kernel = "6.1".into();
     let _agent = FakeAgent::attach_with(&lab, hello).await;
 
     let mut client = WorkloadServiceClient::new(lab.admin(lab.leader().await));

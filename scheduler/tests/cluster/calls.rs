@@ -76,7 +76,7 @@ fn keep_alive(mut agent: FakeAgent) {
 /// Adds a node that has a disk, sends heartbeats, and answers as a [`FakePeer`].
 pub(crate) async fn live_node(lab: &TestCluster, name: &str) {
     let mut hello = FakePeer::default().serve(lab, name).await;
-    hello.capacity.get_or_insert_default().disk_bytes = 100 << 30;
+    hello.info.capacity.disk_bytes = 100 << 30;
     keep_alive(FakeAgent::attach_with(lab, hello).await);
 }
 

@@ -2,9 +2,11 @@
 
 use std::fs;
 
+use dray_model::{ClusterId, LogPosition};
 use dray_pki::authority::ClusterKey;
+use dray_proto::messages::Hello;
 use dray_proto::status::Reason;
-use dray_proto::{internal, v1 as wire};
+use dray_proto::v1 as wire;
 use futures::TryStreamExt;
 use tonic::{Response, Status};
 use wire::cluster_service_client::ClusterServiceClient;
@@ -78,10 +80,10 @@ async fn backup_is_restored_only_where_that_is_safe() {
     assert_refused(restore(&lab, 1, &foreign).await, Reason::BackupUnusable, "another key");
 
     let connect = async |seen| {
-        let hello = internal::Hello { seen: Some(seen), ..hello("node-1") };
+        let hello = Hello { seen: Some(seen), ..hello("node-1") };
         assert!(FakeAgent::attach_as(&lab, 1, "dray://node/node-1", hello).await.is_err());
     };
-    connect(internal::LogPosition { cluster: 7, ..position }).await;
+    connect(LogPosition { cluster: ClusterId(7), ..position }).await;
 
     assert_refused(
         restore(&lab, 1, &file).await,

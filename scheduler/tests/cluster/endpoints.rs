@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Instant;
 
-use dray_model::DesiredState;
+use dray_model::assignment::TaskReport;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
+use dray_model::migration::{Milestone, Side};
+use dray_model::{DesiredState, Epoch, TaskPhase};
+use dray_proto::messages::{AgentMessage, Report};
 use dray_proto::rpc::Streaming;
 use dray_proto::{internal, v1 as wire};
 use futures::future::join_all;
-use internal::agent_message::Message;
 use internal::endpoint_service_client::EndpointServiceClient;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -28,8 +30,8 @@ const FREE: Ipv4Addr = Ipv4Addr::new(10, 88, 200, 1);
 /// A fake node that subscribes to endpoint locations.
 struct Subscriber {
     /// Dropping this sender closes the stream.
-    _requests: mpsc::Sender<internal::EndpointSubscriptionRequest>,
-    responses: Streaming<internal::EndpointUpdateResponse>,
+    _requests: mpsc::Sender<EndpointSubscription>,
+    responses: Streaming<EndpointUpdate>,
     nodes: BTreeMap<Ipv4Addr, Option<Ipv4Addr>>,
 }
 
@@ -41,7 +43,7 @@ impl Subscriber {
         request: EndpointSubscription,
     ) -> Result<Subscriber, Status> {
         let (ask, asked) = mpsc::channel(4);
-        ask.send(request.into()).await.unwrap();
+        ask.send(request).await.unwrap();
         let mut client = EndpointServiceClient::new(lab.channel_as(holder, scheduler));
         let responses = client.watch(ReceiverStream::new(asked)).await?.into_inner();
         Ok(Subscriber { _requests: ask, responses, nodes: BTreeMap::new() })
@@ -53,11 +55,7 @@ impl Subscriber {
             let received = timeout(TEST_TIMEOUT, self.responses.message()).await;
             let received =
                 received.unwrap_or_else(|_| panic!("{address} at {node:?}: {:?}", self.nodes));
-            self.nodes.extend(
-                EndpointUpdate::try_from(received.unwrap().expect("the stream ended unexpectedly"))
-                    .unwrap()
-                    .nodes,
-            );
+            self.nodes.extend(received.unwrap().expect("the stream ended unexpectedly").nodes);
         }
     }
 }
@@ -85,10 +83,10 @@ async fn all_schedulers_publish_location_on_commit() {
         .await
         .unwrap();
     target.until(|assignment| assignment.migrations.len() == 1).await;
-    report(&target, wire::Side::Target, internal::Milestone::Prepared).await;
+    report(&target, Side::Target, Milestone::Prepared).await;
 
     let restored = Instant::now();
-    report(&target, wire::Side::Target, internal::Milestone::Restored).await;
+    report(&target, Side::Target, Milestone::Restored).await;
 
     // The target learns of the commit through its session.
     let commit = async {
@@ -107,7 +105,7 @@ async fn all_schedulers_publish_location_on_commit() {
 async fn subscription_tracks_address_through_task_lifecycle() {
     let lab = TestCluster::start();
     let agent = FakeAgent::attach(&lab, "node-1").await;
-    let node: Ipv4Addr = agent.welcome.overlay_ip.parse().unwrap();
+    let node = agent.welcome.overlay_ip;
     // Addresses are allocated sequentially.
     let task = Ipv4Addr::from(u32::from(node) + 1);
     let follower = lab.follower().await;
@@ -123,7 +121,8 @@ async fn subscription_tracks_address_through_task_lifecycle() {
     follower.until(task, Some(underlay(1))).await;
 
     drop(agent);
-    let moved = internal::Hello { underlay_ip: underlay(5).to_string(), ..hello("node-1") };
+    let mut moved = hello("node-1");
+    moved.info.underlay_ip = underlay(5);
     let leader = lab.leader().await;
     assert!(FakeAgent::attach_as(&lab, leader, "dray://node/node-1", moved.clone()).await.is_err());
 
@@ -148,16 +147,8 @@ async fn subscription_tracks_address_through_task_lifecycle() {
         })
         .await;
 
-    let stopped = internal::TaskReport {
-        task: "redis-0".into(),
-        epoch: 1,
-        phase: wire::TaskPhase::Stopped.into(),
-        since_ms: 1,
-        ..Default::default()
-    };
-    agent
-        .send(Message::Report(internal::Report { tasks: vec![stopped], ..Default::default() }))
-        .await;
+    let stopped = TaskReport::new("redis-0".parse().unwrap(), Epoch(1), TaskPhase::Stopped, 1);
+    agent.send(AgentMessage::Report(Report { tasks: vec![stopped], ..Default::default() })).await;
 
     follower.until(task, None).await;
 }

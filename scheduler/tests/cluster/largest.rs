@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use dray_api::manifest;
 use dray_client::{Channel, Kind, Selection};
+use dray_model::catalog::Service;
+use dray_model::endpoints::EndpointSubscription;
 use dray_proto::{internal, v1 as wire};
 use futures::{StreamExt, TryStreamExt, stream};
 use internal::endpoint_service_client::EndpointServiceClient;
@@ -219,8 +221,8 @@ async fn all_names<K: Kind>(channel: &Channel) -> Vec<String> {
 }
 
 /// Receives the whole catalog as a node does, with gRPC's default limit on messages.
-async fn catalog(lab: &TestCluster, scheduler: u64) -> Vec<internal::Service> {
-    let request = internal::EndpointSubscriptionRequest { catalog: true, ..Default::default() };
+async fn catalog(lab: &TestCluster, scheduler: u64) -> Vec<Service> {
+    let request = EndpointSubscription { catalog: true, ..Default::default() };
     let mut client = EndpointServiceClient::new(lab.channel_as("dray://node/node-1", scheduler));
     let mut updates =
         client.watch(stream::iter([request]).chain(stream::pending())).await.unwrap().into_inner();
@@ -228,7 +230,7 @@ async fn catalog(lab: &TestCluster, scheduler: u64) -> Vec<internal::Service> {
     let mut services = Vec::new();
     loop {
         let Some(part) = updates.message().await.unwrap().unwrap().catalog else { continue };
-        services.extend(part.services);
+        services.extend(part.services.into_values().flatten());
         if !part.has_more {
             return services;
         }

@@ -1,9 +1,11 @@
 //! Tests that unauthenticated clients and malicious nodes can't exhaust a scheduler's resources.
 
+use dray_model::assignment::{ImageReport, TaskReport};
+use dray_model::{Epoch, TaskPhase};
 use dray_pki::accept::HANDSHAKES_PER_ADDRESS;
+use dray_proto::messages::{AgentMessage, Report};
 use dray_proto::{internal, v1 as wire};
 use futures::FutureExt;
-use internal::agent_message::Message::Report;
 use internal::raft_service_client::RaftServiceClient;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
@@ -62,26 +64,21 @@ async fn node_reports_cannot_bloat_state() {
     agent.heartbeat(1).await.unwrap();
     agent.until(|assignment| !assignment.tasks.is_empty()).await;
 
-    let task = internal::TaskReport {
-        task: "redis-0".into(),
-        epoch: 1,
-        phase: wire::TaskPhase::Failed.into(),
+    let task = TaskReport {
         message: format!("first{}last", "ü".repeat(1 << 19)),
-        ..Default::default()
+        ..TaskReport::new("redis-0".parse().unwrap(), Epoch(1), TaskPhase::Failed, 0)
     };
 
-    let image = |nth| internal::ImageReport {
+    let image = |nth| ImageReport {
         reference: format!("postgres:{nth}"),
         digest: "sha256:a".into(),
-        ..Default::default()
+        size_bytes: 0,
+        removed: false,
     };
 
+    let images = (0..10_000).map(image).collect();
     agent
-        .send(Report(internal::Report {
-            tasks: vec![task],
-            images: (0..10_000).map(image).collect(),
-            ..Default::default()
-        }))
+        .send(AgentMessage::Report(Report { tasks: vec![task], images, ..Report::default() }))
         .await;
 
     let message = until("the report", || async {

@@ -4,9 +4,12 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use dray_client::Channel;
+use dray_model::MigrationId;
+use dray_model::assignment::MigrationReport;
+use dray_model::migration::{DirtyTracking, Milestone, Side, TransferStatus};
+use dray_proto::messages::{AgentMessage, Hello, Report};
 use dray_proto::time::{WireTime, from_ms};
-use dray_proto::{internal, v1 as wire};
-use internal::agent_message::Message;
+use dray_proto::v1 as wire;
 use wire::MigrationPhase::{Committed, PreCopy, Prepared, Requested, Reserved, Restored};
 use wire::migration_service_client::MigrationServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
@@ -24,17 +27,10 @@ pub(crate) async fn with_two_nodes() -> (TestCluster, FakeAgent, FakeAgent) {
 }
 
 /// Like `with_two_nodes`, with a custom `Hello` for the source node.
-async fn with_source(
-    lab: TestCluster,
-    source: internal::Hello,
-) -> (TestCluster, FakeAgent, FakeAgent) {
-    let able = |hello: internal::Hello| {
-        let dirty_tracking = vec![wire::DirtyTracking::WriteProtect.into()];
-        let capabilities = wire::NodeCapabilities {
-            dirty_tracking,
-            ..hello.capabilities.clone().unwrap_or_default()
-        };
-        internal::Hello { capabilities: Some(capabilities), ..hello }
+async fn with_source(lab: TestCluster, source: Hello) -> (TestCluster, FakeAgent, FakeAgent) {
+    let able = |mut hello: Hello| {
+        hello.info.capabilities.dirty_tracking = [DirtyTracking::WriteProtect].into();
+        hello
     };
     let mut source = FakeAgent::attach_with(&lab, able(source)).await;
 
@@ -70,23 +66,17 @@ fn preflight() -> wire::PreflightMigrationRequest {
     }
 }
 
-pub(crate) async fn report(agent: &FakeAgent, side: wire::Side, milestone: internal::Milestone) {
-    let report = internal::MigrationReport {
-        migration: "m-1".into(),
-        side: side.into(),
-        milestone: milestone.into(),
-        ..Default::default()
-    };
+pub(crate) async fn report(agent: &FakeAgent, side: Side, milestone: Milestone) {
+    let report =
+        MigrationReport { migration: MigrationId(1), side, milestone, stats: Default::default() };
     agent
-        .send(Message::Report(internal::Report { migrations: vec![report], ..Default::default() }))
+        .send(AgentMessage::Report(Report { migrations: vec![report], ..Default::default() }))
         .await;
 }
 
 async fn progress(agent: &FakeAgent, round: u32) {
-    let progress = wire::TransferStatus { round, remaining_bytes: 4096, ..Default::default() };
-    let migrations =
-        vec![internal::MigrationProgress { migration: "m-1".into(), progress: Some(progress) }];
-    agent.send(Message::Progress(internal::TransferProgress { migrations })).await;
+    let progress = TransferStatus { round, remaining_bytes: 4096, ..Default::default() };
+    agent.send(AgentMessage::Progress([(MigrationId(1), progress)].into())).await;
 }
 
 async fn migration(channel: Channel) -> wire::Migration {
@@ -135,7 +125,8 @@ async fn preflight_combines_scheduler_and_source_findings() {
 async fn unreachable_source_is_a_blocker() {
     let lab = TestCluster::start();
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let source = internal::Hello { peer_address: closed.to_string(), ..hello("node-1") };
+    let mut source = hello("node-1");
+    source.info.peer_address = closed;
     let (lab, _source, _target) = with_source(lab, source).await;
     let mut client = MigrationServiceClient::new(lab.admin(lab.leader().await));
     let answer = client.preflight_migration(preflight()).await.unwrap().into_inner();
@@ -163,11 +154,11 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
         .into_inner();
 
     target.until(|assignment| assignment.migrations.len() == 1).await;
-    report(&target, wire::Side::Target, internal::Milestone::Prepared).await;
+    report(&target, Side::Target, Milestone::Prepared).await;
     source
         .until(|a| a.migrations.values().any(|m| m.phase == dray_model::MigrationPhase::Prepared))
         .await;
-    report(&source, wire::Side::Source, internal::Milestone::PreCopy).await;
+    report(&source, Side::Source, Milestone::PreCopy).await;
 
     // Progress reported before the transfer has started is discarded.
     until("the transfer", || async {
@@ -202,7 +193,7 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
         .await;
     }
 
-    report(&target, wire::Side::Target, internal::Milestone::Restored).await;
+    report(&target, Side::Target, Milestone::Restored).await;
     until("the commit", || async {
         let now = migration(lab.admin(follower)).await;
         (now.phase() == Committed && now.progress.is_none()).then_some(())

@@ -5,8 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use dray_model::{ClusterId, LogPosition};
+use dray_proto::messages::Hello;
 use dray_proto::status::Reason;
-use dray_proto::{internal, v1 as wire};
+use dray_proto::v1 as wire;
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 
@@ -118,15 +120,15 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
     let leader = lab.leader().await;
     let position = FakeAgent::attach(&lab, "node-1").await.welcome.position.unwrap();
     let claim = async |node: &str, seen| {
-        let hello = internal::Hello { seen: Some(seen), ..hello(node) };
+        let hello = Hello { seen: Some(seen), ..hello(node) };
         FakeAgent::attach_as(&lab, leader, &format!("dray://node/{node}"), hello)
             .await
             .err()
             .unwrap()
     };
 
-    let ahead = internal::LogPosition { index: position.index + 1_000, ..position };
-    let foreign = claim("node-3", internal::LogPosition { cluster: 7, ..position }).await;
+    let ahead = LogPosition { index: position.index + 1_000, ..position };
+    let foreign = claim("node-3", LogPosition { cluster: ClusterId(7), ..position }).await;
     assert!(
         foreign.message().contains("the node belongs to cluster 0000000000000007"),
         "{foreign}"
@@ -155,7 +157,7 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
         .await
         .unwrap();
 
-    claim("node-2", internal::LogPosition { generation: 2, ..ahead }).await;
-    let hello = internal::Hello { seen: Some(ahead), ..hello("node-2") };
+    claim("node-2", LogPosition { generation: 2, ..ahead }).await;
+    let hello = Hello { seen: Some(ahead), ..hello("node-2") };
     assert_eq!(FakeAgent::attach_with(&lab, hello).await.welcome.position.unwrap().generation, 2);
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dray_api::Object;
+use dray_model::checkpoint::CheckpointFile;
 use dray_pki::tls::Credentials;
+use dray_proto::messages::{Hello, StoredCheckpoint};
 use dray_proto::rpc::Streaming;
 use dray_proto::status::{Reason, violations};
-use dray_proto::time::from_ms;
 use dray_proto::{internal, v1 as wire};
 use internal::node_image_service_server::NodeImageServiceServer;
 use internal::peer_service_server::{PeerService, PeerServiceServer};
@@ -53,16 +54,19 @@ impl FakePeer {
     }
 
     /// Starts serving as node `name`, and returns a `Hello` that advertises the server's address.
-    pub(crate) async fn serve(&self, lab: &TestCluster, name: &str) -> internal::Hello {
+    pub(crate) async fn serve(&self, lab: &TestCluster, name: &str) -> Hello {
         let credentials =
             Credentials::load(&lab.certificate(&format!("dray://node/{name}"))).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let peer_address = listener.local_addr().unwrap().to_string();
+        let peer_address = listener.local_addr().unwrap();
         let mut server = Server::builder();
         let served = server.add_service(PeerServiceServer::new(self.clone()));
         let served = served.add_service(NodeImageServiceServer::new(self.clone()));
         tokio::spawn(served.serve_with_incoming(credentials.incoming(listener).0));
-        internal::Hello { peer_address, ..hello(name) }
+
+        let mut hello = hello(name);
+        hello.info.peer_address = peer_address;
+        hello
     }
 }
 
@@ -269,7 +273,7 @@ impl PeerService for FakePeer {
     async fn import_checkpoint(
         &self,
         request: Request<Streaming<wire::ImportCheckpointRequest>>,
-    ) -> Result<Response<internal::StoredCheckpoint>, Status> {
+    ) -> Result<Response<StoredCheckpoint>, Status> {
         let mut pieces = request.into_inner();
         let mut size_bytes = 0;
         while let Some(piece) = pieces.message().await? {
@@ -282,12 +286,13 @@ impl PeerService for FakePeer {
             .unwrap()
             .spec;
         let subject = serde_json::json!({ "task": "redis-0", "labels": {}, "spec": spec, "revision": 1, "ip": "10.88.0.9" });
-        let file = wire::CheckpointFile { digest: "sha256:c".into(), size_bytes, at: from_ms(1) };
+        let file = CheckpointFile { digest: "sha256:c".into(), size_bytes, at_ms: 1 };
 
-        Ok(Response::new(internal::StoredCheckpoint {
-            subject: subject.to_string().into_bytes().into(),
-            file: Some(file),
-            ..Default::default()
+        Ok(Response::new(StoredCheckpoint {
+            subject: serde_json::from_value(subject).unwrap(),
+            file,
+            stats: Default::default(),
+            capabilities: Default::default(),
         }))
     }
 

@@ -3,6 +3,7 @@
 use std::fs;
 
 use dray_api::Object;
+use dray_model::secret::{SecretKind, SecretRef};
 use dray_proto::{internal, v1 as wire};
 use internal::node_secret_service_client::NodeSecretServiceClient;
 use tonic::{Code, Status};
@@ -34,11 +35,7 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
     }
 
     let reveal = || wire::RevealSecretRequest { name: "db".into(), key: "password".into() };
-    let source = || internal::SecretSource {
-        kind: internal::SecretKind::Secret.into(),
-        reference: "db/password".into(),
-        pin: None,
-    };
+    let source = || SecretRef::new(SecretKind::Secret, "db/password");
 
     for id in lab.ids() {
         let shown = SecretServiceClient::new(lab.admin(id))

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use dray_model::assignment::ImageReport;
+use dray_proto::messages::{AgentMessage, Heartbeat, Report};
 use dray_proto::status::{Reason, leader_hint};
-use dray_proto::{internal, v1 as wire};
-use internal::agent_message::Message;
+use dray_proto::v1 as wire;
 use tonic::{Code, Status};
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
@@ -21,7 +22,7 @@ async fn task(lab: &TestCluster, id: &str) -> wire::Task {
 async fn task_is_scheduled_and_reported_running() {
     let lab = TestCluster::start();
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
-    assert_eq!(agent.welcome.cluster_cidr, "10.88.0.0/16");
+    assert_eq!(agent.welcome.cluster_cidr.to_string(), "10.88.0.0/16");
     assert_eq!(agent.welcome.lease_ms, 1_000);
 
     let follower = lab.follower().await;
@@ -85,6 +86,16 @@ async fn new_session_supersedes_old_one() {
     let mut second = FakeAgent::attach(&lab, "node-1").await;
     second.heartbeat(1).await.unwrap();
     assert_eq!(first.heartbeat(1).await.unwrap_err().code(), Code::Aborted);
+
+    // An invalid message ends a session too, and the agent learns why.
+    let image = ImageReport {
+        reference: "not a name".into(),
+        digest: "sha256:a".into(),
+        size_bytes: 1,
+        removed: false,
+    };
+    second.send(AgentMessage::Report(Report { images: vec![image], ..Report::default() })).await;
+    assert_eq!(second.heartbeat(2).await.unwrap_err().code(), Code::InvalidArgument);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -152,7 +163,7 @@ async fn paused_leader_does_not_extend_leases() {
     // The old leader receives this heartbeat when it resumes, while it still believes that it is
     // the leader.
     agent
-        .send(Message::Heartbeat(internal::Heartbeat {
+        .send(AgentMessage::Heartbeat(Heartbeat {
             sequence: 2,
             generation: 0,
             is_unanswered: false,
@@ -197,7 +208,8 @@ async fn leader_without_quorum_acknowledges_nothing() {
 async fn clone_of_a_connected_node_is_refused() {
     let (lab, _) = TestCluster::start_single().await;
     let mut original = FakeAgent::attach(&lab, "node-1").await;
-    let clone = internal::Hello { boot_id: "other".into(), ..hello("node-1") };
+    let mut clone = hello("node-1");
+    clone.info.boot_id = "other".into();
 
     let beating = async {
         for sequence in 1.. {

@@ -7,7 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dray_client::Channel;
-use dray_proto::{internal, v1 as wire};
+use dray_model::resources::ResourceAmounts;
+use dray_model::validate::{CPU_MAX, MEMORY_MAX};
+use dray_proto::v1 as wire;
 use wire::workload_service_client::WorkloadServiceClient;
 
 use crate::agent::{FakeAgent, hello};
@@ -101,13 +103,14 @@ async fn commit_latency_and_throughput() {
 
 /// Attaches a node with practically unlimited capacity.
 async fn large_node(lab: &TestCluster, name: &str) -> FakeAgent {
-    let capacity = wire::ResourceAmounts {
-        cpu_millis: 1 << 40,
-        memory_bytes: 1 << 60,
+    let mut hello = hello(name);
+    hello.info.capacity = ResourceAmounts {
+        cpu_millis: 16 * CPU_MAX,
+        memory_bytes: MEMORY_MAX,
         pids: 1 << 40,
         disk_bytes: 0,
     };
-    FakeAgent::attach_with(lab, internal::Hello { capacity: Some(capacity), ..hello(name) }).await
+    FakeAgent::attach_with(lab, hello).await
 }
 
 /// Returns the number of tasks that are scheduled on a node.

@@ -8,16 +8,15 @@ use dray_pki::authority::{CertificateSubject, ClusterKey, PrivateKey};
 use dray_pki::connect::ExpectedPeer;
 use dray_pki::join::JoinToken;
 use dray_pki::tls::{Credentials, Peer};
-use dray_proto::internal::agent_message::Message::Heartbeat;
 use dray_proto::internal::join_service_client::JoinServiceClient;
-use dray_proto::internal::scheduler_message::Message::Renewal;
+use dray_proto::messages::{AgentMessage, Heartbeat, Hello, SchedulerMessage};
 use dray_proto::status::Reason;
 use dray_proto::{internal, v1 as wire};
 use tonic::{Response, Status};
 use wire::secret_service_client::SecretServiceClient;
 use wire::trust_service_client::TrustServiceClient;
 
-use crate::agent::{FakeAgent, hello};
+use crate::agent::{FakeAgent, hello, underlay};
 use crate::lab::{TestCluster, assert_refused, get, until};
 use crate::secrets::password;
 
@@ -55,7 +54,7 @@ async fn join(
 async fn attach(
     lab: &TestCluster,
     credentials: &Credentials,
-    hello: internal::Hello,
+    hello: Hello,
 ) -> Result<FakeAgent, Status> {
     FakeAgent::attach_over(channel(lab, lab.leader().await, credentials), hello).await
 }
@@ -64,14 +63,14 @@ async fn attach(
 async fn next_renewal(agent: &mut FakeAgent) -> internal::Renewal {
     for sequence in 1..1000 {
         agent
-            .send(Heartbeat(internal::Heartbeat {
+            .send(AgentMessage::Heartbeat(Heartbeat {
                 sequence,
                 generation: agent.assignment.generation,
                 is_unanswered: false,
             }))
             .await;
 
-        if let Renewal(renewal) = agent.next().await.unwrap() {
+        if let SchedulerMessage::Renewal(renewal) = agent.next().await.unwrap() {
             return renewal;
         }
 
@@ -145,8 +144,8 @@ async fn node_is_limited_approved_and_revoked() {
     let mut witness = FakeAgent::attach(&lab, "node-2").await;
     attach(&lab, &credentials, hello("node-1")).await.unwrap();
 
-    let greedy =
-        internal::Hello { labels: [("pci".into(), "yes".into())].into(), ..hello("node-1") };
+    let mut greedy = hello("node-1");
+    greedy.info.labels = [("pci".into(), "yes".into())].into();
     attach(&lab, &credentials, greedy.clone()).await.unwrap();
 
     let labels = async || {
@@ -159,7 +158,8 @@ async fn node_is_limited_approved_and_revoked() {
     assert!(unapproved.labels_or_capacity);
     let claims = unapproved.claims;
 
-    let moved = internal::Hello { underlay_ip: "10.77.0.9".into(), ..greedy };
+    let mut moved = greedy;
+    moved.info.underlay_ip = underlay(9);
     assert_refused(
         attach(&lab, &credentials, moved.clone()).await.map(drop),
         Reason::NodeNotApproved,

@@ -12,12 +12,12 @@ use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use dray_model::{Backoff, LogPosition};
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::endpoint_service_client::EndpointServiceClient;
-use dray_proto::internal::{EndpointSubscriptionRequest, EndpointUpdateResponse};
 use dray_proto::rpc::Streaming;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::Code;
 
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
@@ -44,7 +44,7 @@ pub(super) enum SubscriptionEvent {
 /// stream and triggers failover to the next scheduler.
 #[derive(Debug)]
 pub(super) struct SubscriptionHandle {
-    requests: mpsc::Sender<EndpointSubscriptionRequest>,
+    requests: mpsc::Sender<EndpointSubscription>,
     _open: DropGuard,
 }
 
@@ -53,7 +53,7 @@ impl SubscriptionHandle {
     /// next scheduler gets the full set.
     pub(super) async fn send(&self, request: EndpointSubscription) {
         if request != EndpointSubscription::default() {
-            let _ = self.requests.send(request.into()).await;
+            let _ = self.requests.send(request).await;
         }
     }
 }
@@ -130,7 +130,7 @@ async fn subscribe(
     let (requests, wished) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let first =
         EndpointSubscription { seen: *seen, allow_stale, catalog: true, ..Default::default() };
-    requests.send(first.into()).await?;
+    requests.send(first).await?;
 
     let mut client = EndpointServiceClient::new(channel);
     let reported = timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(wished))).await;
@@ -143,7 +143,7 @@ async fn subscribe(
 }
 
 async fn listen(
-    mut updates: Streaming<EndpointUpdateResponse>,
+    mut updates: Streaming<EndpointUpdate>,
     closed: &CancellationToken,
     seen: &mut Option<LogPosition>,
     events: &mpsc::Sender<SubscriptionEvent>,
@@ -159,9 +159,11 @@ async fn listen(
         };
         match heard {
             Ok(Some(update)) => {
-                let update = EndpointUpdate::try_from(update)?;
                 *seen = LogPosition::latest([*seen, update.position]);
                 events.send(SubscriptionEvent::Update(update)).await?;
+            }
+            Err(status) if status.code() == Code::InvalidArgument => {
+                return Err(anyhow!("invalid message: {}", status.message()));
             }
             Ok(None) | Err(_) if has_received => return Ok(()),
             Ok(None) => return Err(anyhow!("scheduler closed the stream")),

@@ -19,6 +19,7 @@ pub struct MigrationStats {
     pub files_renumbered: bool,
     /// The engine that the source has used, once it has sent everything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::variants::known_option")]
     pub engine: Option<MigrationEngine>,
     /// Why the engine `auto` has chosen CRIU.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use dray_model::event::AgentWarning;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::maintenance::Maintenance;
 use dray_model::node::{DrainDeadline, LabelChanges, NodeInfo};
@@ -15,7 +16,6 @@ use super::checkpoints::fail_where;
 use super::cluster_version::init_witnesses;
 use super::daemons;
 use super::volume_replicas::require_fresh_snapshot;
-use crate::command::AgentWarning;
 use crate::outcome::{BlockedTask, OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use dray_model::NodeName;
 use dray_model::assignment::SentAssignment;
-use dray_proto::convert::{histories_to_wire, report_from_wire};
-use dray_proto::internal as wire;
+use dray_proto::messages::{self as wire, ExportedHistories, SchedulerMessage as Message};
 use dray_proto::rpc::Streaming;
 use dray_scheduler_core::apply::{drop_foreign, is_redundant};
 use dray_scheduler_core::assignment::{assignment_with, diff_to_send, lacks_images};
@@ -16,9 +15,8 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
-use tonic::Status;
-use wire::agent_message::Message::{CatalogApplied, Heartbeat, Hello, Progress, Report, Usage};
-use wire::scheduler_message::Message;
+use tonic::{Code, Status};
+use wire::AgentMessage::{CatalogApplied, Heartbeat, Hello, Progress, Report, Usage};
 
 use super::SessionService;
 use super::reports::PendingReports;
@@ -133,6 +131,7 @@ impl ActiveSession {
                     Ok(Some(message)) => if let Err(status) = self.handle_message(message) {
                         return Some(status)
                     },
+                    Err(status) if status.code() == Code::InvalidArgument => return Some(status),
                     Ok(None) | Err(_) => return None,
                 },
                 // A report may be lost, so end the session: the agent reports everything when it
@@ -160,14 +159,14 @@ impl ActiveSession {
     }
 
     fn handle_message(&mut self, message: wire::AgentMessage) -> Result<(), Status> {
-        match message.message {
-            Some(Report(report)) => self.pending_reports.add(report)?,
-            Some(Heartbeat(_))
+        match message {
+            Report(report) => self.pending_reports.add(report)?,
+            Heartbeat(_)
                 if self.cluster.handle().view(State::cluster_version) > self.cluster_version =>
             {
                 return Err(self.superseded());
             }
-            Some(Heartbeat(wire::Heartbeat { sequence, generation, is_unanswered })) => {
+            Heartbeat(wire::Heartbeat { sequence, generation, is_unanswered }) => {
                 let heartbeat =
                     dray_scheduler_core::liveness::Heartbeat { generation, is_unanswered };
                 match self.sessions.heartbeat(&self.name, self.session, heartbeat) {
@@ -176,11 +175,10 @@ impl ActiveSession {
                 }
                 self.renew()?;
             }
-            Some(Progress(progress)) => self.record_progress(progress)?,
-            Some(Usage(report)) => self.record_usage(&report),
-            Some(CatalogApplied(applied)) => self.record_catalog_index(applied),
-            Some(Hello(_)) => return Err(invalid("hello", "must be sent only once")),
-            None => return Err(invalid("message", "is required")),
+            Progress(progress) => self.record_progress(progress),
+            Usage(report) => self.record_usage(report),
+            CatalogApplied(applied) => self.record_catalog_index(applied),
+            Hello(_) => return Err(invalid("hello", "must be sent only once")),
         }
 
         Ok(())
@@ -208,35 +206,32 @@ impl ActiveSession {
 
     /// Records the node's resource usage, and sends the node the usage histories of tasks that
     /// migrated to it.
-    fn record_usage(&self, report: &wire::UsageReport) {
+    fn record_usage(&self, report: wire::UsageReport) {
         let handle = self.cluster.handle();
         let (own, now_ms) =
             handle.view(|state| (state.usage(&self.name).tasks.len(), handle.now_ms(state)));
 
         // Ignore a report with far more entries than the node has tasks, to bound memory and CPU
         // use.
-        let entries =
-            report.tasks.len().max(report.histories.as_ref().map_or(0, |all| all.tasks.len()));
-        if entries > 2 * own + 1000 {
+        if report.task_count() > 2 * own + 1000 {
             return;
         }
 
-        let report = report_from_wire(report, now_ms);
+        let report = report.into_parts(now_ms);
         let arrived = self.cluster.with_metrics(|state, metrics, now_ms| {
             state.node(&self.name).map(|node| metrics.record(state, node, report, now_ms))
         });
         if let Some(arrived) = arrived.filter(|arrived| !arrived.tasks.is_empty()) {
             // Best effort: if the histories are dropped, the next leader just has less history for
             // these tasks.
-            self.try_send(Message::Histories(histories_to_wire(&arrived)));
+            self.try_send(Message::Histories(ExportedHistories::new(&arrived)));
         }
     }
 
     /// Records a migration's transfer progress, if the reporting node is responsible for it: the
     /// migration's source, or its target during post-copy.
-    fn record_progress(&self, progress: wire::TransferProgress) -> Result<(), Status> {
-        for progress in progress.migrations {
-            let (id, progress) = progress.try_into()?;
+    fn record_progress(&self, progress: wire::TransferProgress) {
+        for (id, progress) in progress {
             let sends = self.cluster.handle().view(|state| {
                 state.migration(id).is_some_and(|m| {
                     let reporter = if m.is_postcopy_pending() { &m.target } else { &m.source };
@@ -247,8 +242,6 @@ impl ActiveSession {
                 self.transfers.record(id, progress);
             }
         }
-
-        Ok(())
     }
 
     /// Returns the error that makes the agent reattach: the leader changed, the node was declared
@@ -327,8 +320,8 @@ impl ActiveSession {
         self.lacks_images = lacks_images;
 
         let message = match diff {
-            None => Message::Full(next.clone().into()),
-            Some(diff) => Message::Diff(diff?.into()),
+            None => Message::Full(next.clone()),
+            Some(diff) => Message::Diff(diff?),
         };
         self.sent = Some(next.into());
 

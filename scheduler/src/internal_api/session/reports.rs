@@ -3,32 +3,25 @@
 //! While one of a node's commands is in flight, further reports are batched, so a busy node costs
 //! few log entries. Reports that a frozen task waits for are proposed immediately.
 
-use dray_model::assignment::{
-    CheckpointEvent, CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport,
-};
-use dray_model::event::shorten;
+use std::collections::BTreeMap;
+
+use dray_model::NodeName;
+use dray_model::assignment::CheckpointEvent;
+use dray_model::event::AgentWarning;
+use dray_model::limits::stored_bytes;
 use dray_model::migration::Milestone;
 use dray_model::node_probe::ProbeFailures;
-use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::ValidationError;
-use dray_proto::internal as wire;
+use dray_proto::messages::Report;
 use dray_scheduler_core::Op;
-use dray_scheduler_core::command::{AgentWarning, NodeReport};
-use prost::Message as _;
+use dray_scheduler_core::command::NodeReport;
 
 /// Maximum number of container images that a node may report in one Raft log entry. Far more than
 /// any node has.
 const IMAGES_MAX: usize = 10_000;
 /// Maximum total size of one node's status reports that are waiting to be proposed to Raft. A node
 /// that exceeds it loses its session.
-const PENDING_BYTES_MAX: usize = 8 << 20;
-/// Length to which status messages from a node are truncated.
-const MESSAGE_BYTES_MAX: usize = 4 << 10;
-/// Length to which the failure reason of a migration or checkpoint is truncated. The reason
-/// includes the tail of CRIU's log.
-const FAILURE_BYTES_MAX: usize = 16 << 10;
-const DIGEST_BYTES_MAX: usize = 256;
-const REASON_BYTES_MAX: usize = 64;
+const PENDING_BYTES_MAX: u64 = 8 << 20;
 /// Maximum number of a node's warnings waiting to be written to the Raft log. Further warnings
 /// appear only in the agent's own log.
 const WARNINGS_MAX: usize = 100;
@@ -39,7 +32,7 @@ pub(super) struct PendingReports {
     batch: NodeReport,
     urgent: bool,
     warnings: Vec<AgentWarning>,
-    bytes: usize,
+    bytes: u64,
 }
 
 impl PendingReports {
@@ -51,56 +44,36 @@ impl PendingReports {
             bytes: 0,
         }
     }
-    /// Validates a node agent's status report and adds it to the batch for the next Raft proposal.
+
+    /// Adds a node agent's status report to the batch for the next Raft proposal.
     ///
     /// # Errors
-    /// Returns the invalid field. The batch is then unchanged.
-    pub(super) fn add(&mut self, mut report: wire::Report) -> Result<(), ValidationError> {
-        truncate_texts(&mut report);
-        let bytes = self.bytes + report.encoded_len();
+    /// Fails if the batch would become too large. It is then unchanged.
+    pub(super) fn add(&mut self, report: Report) -> Result<(), ValidationError> {
+        let bytes = self.bytes + stored_bytes(&report);
         if bytes > PENDING_BYTES_MAX {
             let problem = format!("pending reports exceed {PENDING_BYTES_MAX} bytes");
             return Err(ValidationError::field("report", problem));
         }
 
-        let tasks: Vec<TaskReport> = convert_all(report.tasks)?;
-        let mut migrations: Vec<MigrationReport> = convert_all(report.migrations)?;
-        for report in migrations.iter_mut() {
-            report.stats.bound();
-        }
-
-        let checkpoints: Vec<CheckpointReport> = convert_all(report.checkpoints)?;
-        let images: Vec<ImageReport> = convert_all(report.images)?;
-        if self.batch.images.len() + images.len() > IMAGES_MAX {
+        if self.batch.images.len() + report.images.len() > IMAGES_MAX {
             let problem = format!("exceeds the limit of {IMAGES_MAX} images");
             return Err(ValidationError::field("images", problem));
         }
 
-        let discarded = report.discarded_volumes.iter().map(|dir| dir.parse::<VolumeDir>());
-        let discarded = discarded.collect::<Result<Vec<_>, _>>();
-        let discarded = discarded
-            .map_err(|error| ValidationError::field("discarded_volumes", error.to_string()))?;
-        let replicas: Vec<ReplicaReport> = convert_all(report.replicas)?;
-        self.urgent |= migrations.iter().any(|report| blocks_frozen_task(&report.milestone));
-        self.urgent |= checkpoints.iter().any(|report| may_block_frozen_task(&report.event));
+        self.urgent |= report.migrations.iter().any(|report| blocks_frozen_task(&report.milestone));
+        self.urgent |= report.checkpoints.iter().any(|report| may_block_frozen_task(&report.event));
         self.bytes = bytes;
 
-        self.warnings.extend(report.warnings.into_iter().map(
-            |wire::NodeWarning { reason, message, task }| AgentWarning {
-                reason,
-                message,
-                task: task.parse().ok(),
-            },
-        ));
-
+        self.warnings.extend(report.warnings);
         self.warnings.truncate(WARNINGS_MAX);
-        self.batch.tasks.extend(tasks);
-        self.batch.migrations.extend(migrations);
-        self.batch.images.extend(images);
-        self.batch.checkpoints.extend(checkpoints);
+        self.batch.tasks.extend(report.tasks);
+        self.batch.migrations.extend(report.migrations);
+        self.batch.images.extend(report.images);
+        self.batch.checkpoints.extend(report.checkpoints);
         self.batch.all_checkpoints |= report.all_checkpoints;
-        self.batch.discarded_volumes.extend(discarded);
-        self.batch.replicas.extend(replicas);
+        self.batch.discarded_volumes.extend(report.discarded_volumes);
+        self.batch.replicas.extend(report.replicas);
 
         if let Some(failures) = report.failures {
             self.batch.failures = Some(parse_failures(failures));
@@ -136,57 +109,10 @@ impl PendingReports {
     }
 }
 
-/// Skips probes that this scheduler doesn't know, and bounds what a node can put into the state.
-fn parse_failures(failures: wire::ProbeFailures) -> ProbeFailures {
-    let mut parsed = ProbeFailures::new();
-    for (mut probe, mut message) in failures.messages.into_iter().take(WARNINGS_MAX) {
-        shorten(&mut probe, MESSAGE_BYTES_MAX);
-        shorten(&mut message, MESSAGE_BYTES_MAX);
-        if let Ok(probe) = probe.try_into() {
-            parsed.insert(probe, message);
-        }
-    }
-    parsed
-}
-
-fn convert_all<W: TryInto<T>, T>(messages: Vec<W>) -> Result<Vec<T>, W::Error> {
-    messages.into_iter().map(W::try_into).collect()
-}
-
-/// Truncates all free-form text in a node's status report that would be stored in the replicated
-/// cluster state.
-fn truncate_texts(report: &mut wire::Report) {
-    use wire::checkpoint_report::Event;
-
-    for task in report.tasks.iter_mut() {
-        shorten(&mut task.message, MESSAGE_BYTES_MAX);
-    }
-
-    for migration in report.migrations.iter_mut() {
-        shorten(&mut migration.failure, FAILURE_BYTES_MAX);
-    }
-
-    for warning in &mut report.warnings {
-        shorten(&mut warning.reason, REASON_BYTES_MAX);
-        shorten(&mut warning.message, MESSAGE_BYTES_MAX);
-    }
-
-    for copy in &mut report.replicas {
-        if let Some(wire::replica_report::Outcome::Failure(reason)) = &mut copy.outcome {
-            shorten(reason, MESSAGE_BYTES_MAX);
-        }
-    }
-
-    for update in report.checkpoints.iter_mut().filter_map(|checkpoint| checkpoint.event.as_mut()) {
-        match update {
-            Event::Failed(failure) => shorten(failure, FAILURE_BYTES_MAX),
-            Event::Held(digest) => shorten(digest, DIGEST_BYTES_MAX),
-            Event::Taken(taken) => {
-                taken.file.iter_mut().for_each(|file| shorten(&mut file.digest, DIGEST_BYTES_MAX))
-            }
-            Event::Dropped(_) => {}
-        }
-    }
+/// Skips probes that this scheduler doesn't know.
+fn parse_failures(failures: BTreeMap<String, String>) -> ProbeFailures {
+    let known = |(probe, message): (String, String)| Some((probe.try_into().ok()?, message));
+    failures.into_iter().filter_map(known).collect()
 }
 
 /// Returns whether a migrating task stays frozen until this migration milestone is committed to the
@@ -216,29 +142,34 @@ fn may_block_frozen_task(event: &CheckpointEvent) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use dray_model::MigrationId;
+    use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport};
+    use dray_model::checkpoint::CheckpointFile;
+    use dray_model::migration::Side;
+
     use super::*;
 
     fn pending() -> PendingReports {
         PendingReports::new("node-1".parse().unwrap(), 7)
     }
 
-    fn milestone(milestone: wire::Milestone) -> wire::Report {
-        let report = wire::MigrationReport {
-            migration: "m-1".into(),
-            side: dray_proto::v1::Side::Target.into(),
-            milestone: milestone.into(),
-            ..Default::default()
+    fn milestone(milestone: Milestone) -> Report {
+        let report = MigrationReport {
+            migration: MigrationId(1),
+            side: Side::Target,
+            milestone,
+            stats: Default::default(),
         };
-        wire::Report { migrations: vec![report], ..Default::default() }
+        Report { migrations: vec![report], ..Default::default() }
     }
 
     #[test]
     fn reports_are_batched_unless_task_is_frozen() {
         let mut waiting = pending();
         assert_eq!(waiting.take(false), None);
-        waiting.add(milestone(wire::Milestone::Prepared)).unwrap();
+        waiting.add(milestone(Milestone::Prepared)).unwrap();
         assert_eq!(waiting.take(true), None);
-        waiting.add(milestone(wire::Milestone::Restored)).unwrap();
+        waiting.add(milestone(Milestone::Restored)).unwrap();
 
         let Some(Op::Report(NodeReport { migrations, .. })) = waiting.take(true) else {
             panic!("expected a report")
@@ -250,23 +181,17 @@ mod tests {
 
     #[test]
     fn taken_checkpoint_is_urgent() {
-        let taken = wire::CheckpointTaken {
-            file: Some(dray_proto::v1::CheckpointFile::default()),
-            stats: None,
-        };
-
-        let report = |update| wire::Report {
-            checkpoints: vec![wire::CheckpointReport {
-                checkpoint: "a".into(),
-                event: Some(update),
-            }],
+        let file = CheckpointFile { digest: "sha256:a".into(), size_bytes: 1, at_ms: 1 };
+        let taken = CheckpointEvent::Taken { file, stats: Default::default() };
+        let report = |event| Report {
+            checkpoints: vec![CheckpointReport { checkpoint: "a".parse().unwrap(), event }],
             ..Default::default()
         };
 
         let mut waiting = pending();
-        waiting.add(report(wire::checkpoint_report::Event::Held("sha256:a".into()))).unwrap();
+        waiting.add(report(CheckpointEvent::Held { digest: "sha256:a".into() })).unwrap();
         assert_eq!(waiting.take(true), None);
-        waiting.add(report(wire::checkpoint_report::Event::Taken(taken))).unwrap();
+        waiting.add(report(taken)).unwrap();
 
         let Some(Op::Report(NodeReport { checkpoints, .. })) = waiting.take(true) else {
             panic!("expected a report")
@@ -277,7 +202,7 @@ mod tests {
     #[test]
     fn empty_checkpoint_list_is_reported_once() {
         let mut waiting = pending();
-        waiting.add(wire::Report { all_checkpoints: true, ..Default::default() }).unwrap();
+        waiting.add(Report { all_checkpoints: true, ..Default::default() }).unwrap();
         let op = waiting.take(false);
         assert!(matches!(op, Some(Op::Report(NodeReport { all_checkpoints: true, .. }))), "{op:?}");
         assert_eq!(waiting.take(false), None);
@@ -285,11 +210,7 @@ mod tests {
 
     #[test]
     fn long_failure_is_kept_and_flood_is_rejected() {
-        let failed = |failure: &str| {
-            let mut report = milestone(wire::Milestone::Failed);
-            report.migrations[0].failure = failure.into();
-            report
-        };
+        let failed = |failure: &str| milestone(Milestone::Failed { failure: failure.into() });
 
         let mut waiting = pending();
         let failure = "ü".repeat(4000);
@@ -302,15 +223,9 @@ mod tests {
     #[test]
     fn warnings_go_last_and_are_bounded() {
         let mut waiting = pending();
-        let warnings = vec![
-            wire::NodeWarning {
-                reason: "Gap".into(),
-                message: "found".into(),
-                task: String::new()
-            };
-            1000
-        ];
-        waiting.add(wire::Report { warnings, ..milestone(wire::Milestone::Restored) }).unwrap();
+        let warning = AgentWarning { reason: "Gap".into(), message: "found".into(), task: None };
+        let warnings = vec![warning; 1000];
+        waiting.add(Report { warnings, ..milestone(Milestone::Restored) }).unwrap();
         assert!(matches!(waiting.take(true), Some(Op::Report { .. })));
         assert_eq!(waiting.take(true), None);
 
@@ -325,7 +240,15 @@ mod tests {
     #[test]
     fn invalid_report_adds_nothing() {
         let mut waiting = pending();
-        assert!(waiting.add(milestone(wire::Milestone::Unspecified)).is_err());
+        let image = ImageReport {
+            reference: "redis:7".into(),
+            digest: "sha256:a".into(),
+            size_bytes: 1,
+            removed: false,
+        };
+        let images = vec![image; IMAGES_MAX + 1];
+
+        assert!(waiting.add(Report { images, ..milestone(Milestone::Restored) }).is_err());
         assert_eq!(waiting.take(false), None);
     }
 }
