@@ -57,6 +57,7 @@ fn main() -> Result<()> {
             ".dray.v1.Secret",
             ".dray.v1.SecretValues",
             ".dray.v1.ApplyRequest",
+            ".dray.v1.EnableIngressRequest",
             ".dray.v1.CreateTokenResponse",
             ".dray.v1.CreateJoinTokenResponse",
             ".dray.v1.ClusterKeyFile",

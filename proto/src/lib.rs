@@ -42,7 +42,7 @@ macro_rules! opaque_debug {
         }
     )+};
 }
-opaque_debug!(v1: RegistrySettings, Secret, SecretValues, ApplyRequest);
+opaque_debug!(v1: RegistrySettings, Secret, SecretValues, ApplyRequest, EnableIngressRequest);
 opaque_debug!(v1: CreateTokenResponse, CreateJoinTokenResponse, ClusterKeyFile);
 opaque_debug!(internal: JoinTokenContents, JoinRequest, SchedulerSetup);
 

@@ -70,8 +70,15 @@ class Client:
             manifests = [manifests]
         if not isinstance(manifests, (str, bytes)):
             manifests = "\n---\n".join(json.dumps(manifest, ensure_ascii=False) for manifest in manifests)
-        request = self._request("Apply", {"manifests": manifests, **fields})
-        responses = self._retry(lambda: list(self._stub("Apply")(request)))
+        return self._apply("Apply", {"manifests": manifests, **fields})
+
+    def enable_ingress(self, **fields):
+        """Starts the ingress or changes its settings, and returns its workload. Doesn't wait."""
+        return self._apply("EnableIngress", fields)[-1].workload
+
+    def _apply(self, method, fields):
+        request = self._request(method, fields)
+        responses = self._retry(lambda: list(self._stub(method)(request)))
         results = [response.result for response in responses if response.HasField("result")]
         return [getattr(result, result.WhichOneof("result")) for result in results]
 

@@ -1,4 +1,5 @@
-//! Sends `Apply` requests, shows their image pulls, and traces their errors back to the manifests.
+//! Makes the calls that apply objects, shows their progress, and traces their errors back to the
+//! manifests.
 
 use anyhow::ensure;
 use dray_api::manifest::Definition;
@@ -20,8 +21,11 @@ use crate::wait::with_timeout;
 /// How often a request is sent if its scheduler or the leader fails after its first message.
 const APPLY_ATTEMPTS: u32 = 3;
 
-/// The first message of a response, and the rest.
-type Opened = (Option<ApplyResponse>, Streaming<ApplyResponse>);
+/// The messages of a call that applies objects.
+pub(crate) struct Responses {
+    first: Option<ApplyResponse>,
+    rest: Streaming<ApplyResponse>,
+}
 
 /// Applies manifests as one change. `options` has the other fields of the request.
 ///
@@ -52,50 +56,90 @@ pub(crate) async fn send(
     let documents =
         definitions.into_iter().map(|object| Document { object: Some(object) }).collect();
     let request = ApplyRequest { documents, progress: true, request_id: request_id(), ..options };
+    let start = async |channel| ApplyServiceClient::new(channel).apply(request.clone()).await;
+    let follow =
+        async |responses: Responses, out: &mut Printer| responses.results(client, out).await;
+    call(client, start, out, follow).await
+}
+
+/// Starts a call that is safe to repeat, and lets `follow` read its messages. Starts over if a
+/// scheduler fails meanwhile.
+pub(crate) async fn call<T, F>(
+    client: &Client,
+    start: impl Fn(Channel) -> F,
+    out: &mut Printer,
+    follow: impl AsyncFn(Responses, &mut Printer) -> anyhow::Result<T>,
+) -> anyhow::Result<T>
+where
+    F: Future<Output = Result<Response<Streaming<ApplyResponse>>, Status>>,
+{
     let mut attempt = 1;
     loop {
-        let opened = client.call(|channel| open(channel, request.clone())).await?;
-        match with_timeout(client, "waiting for the pull", out, async |out| {
-            follow(opened, out).await
-        })
-        .await
-        {
+        let responses = client.call(|channel| Responses::open(start(channel))).await?;
+        match follow(responses, out).await {
             Err(error) if attempt < APPLY_ATTEMPTS && is_interrupted(&error) => attempt += 1,
             result => return result,
         }
     }
 }
 
-/// Also reads the first message, so that the client fails over if a scheduler fails before any
-/// pull.
-async fn open(channel: Channel, request: ApplyRequest) -> Result<Response<Opened>, Status> {
-    let mut responses = ApplyServiceClient::new(channel).apply(request).await?.into_inner();
-    Ok(Response::new((responses.message().await?, responses)))
-}
-
-async fn follow(
-    (mut next, mut responses): Opened,
-    out: &mut Printer,
-) -> anyhow::Result<Vec<Applied>> {
-    let mut line = ProgressLine::new(out);
-    let mut results = Vec::new();
-    while let Some(response) = next {
-        match response.message {
-            Some(Message::Pull(PullProgress { image, progress: Some(progress), .. })) => {
-                line.update(&format!("pulling {image}"), progress, out);
-            }
-            Some(Message::Pull(PullProgress { image, note, .. })) => {
-                line.note(&format!("pulling {image}"), &note, out);
-            }
-            Some(Message::Result(applied)) => results.extend(applied.result),
-            None => {}
-        }
-
-        next = responses.message().await.map_err(CallError::from)?;
+impl Responses {
+    /// Reads the first message, so that the client fails over if a scheduler fails before any pull.
+    async fn open(
+        started: impl Future<Output = Result<Response<Streaming<ApplyResponse>>, Status>>,
+    ) -> Result<Response<Responses>, Status> {
+        let mut rest = started.await?.into_inner();
+        let first = rest.message().await?;
+        Ok(Response::new(Responses { first, rest }))
     }
 
-    ensure!(!results.is_empty(), "the scheduler closed the stream unexpectedly; try again");
-    Ok(results)
+    /// Returns the results of a call that applies its objects as one change, limited by
+    /// `--timeout`.
+    pub(crate) async fn results(
+        mut self,
+        client: &Client,
+        out: &mut Printer,
+    ) -> anyhow::Result<Vec<Applied>> {
+        let mut results = Vec::new();
+        let collect = async |out: &mut Printer| {
+            while let Some(message) = self.next(out).await? {
+                if let Message::Result(applied) = message {
+                    results.extend(applied.result);
+                }
+            }
+            Ok(())
+        };
+        with_timeout(client, "waiting for the pull", out, collect).await?;
+
+        ensure!(!results.is_empty(), "the scheduler closed the stream unexpectedly; try again");
+        Ok(results)
+    }
+
+    /// Shows the call's progress until a message of another kind arrives, and returns that.
+    pub(crate) async fn next(&mut self, out: &mut Printer) -> Result<Option<Message>, CallError> {
+        let mut line = ProgressLine::new(out);
+        while let Some(response) = self.receive().await? {
+            match response.message {
+                Some(Message::Pull(PullProgress { image, progress: Some(progress), .. })) => {
+                    line.update(&format!("pulling {image}"), progress, out);
+                }
+                Some(Message::Pull(PullProgress { image, note, .. })) => {
+                    line.note(&format!("pulling {image}"), &note, out);
+                }
+                Some(message) => return Ok(Some(message)),
+                None => {}
+            }
+        }
+
+        Ok(None)
+    }
+
+    async fn receive(&mut self) -> Result<Option<ApplyResponse>, Status> {
+        match self.first.take() {
+            Some(first) => Ok(Some(first)),
+            None => self.rest.message().await,
+        }
+    }
 }
 
 /// Whether a request failed because of a scheduler, and not because of a registry or a manifest.

@@ -1,28 +1,25 @@
-//! `ingress`: runs Caddy as the cluster's ingress. Its parts are ordinary objects; the leader
-//! writes the routes.
+//! `ingress`: enables and disables the cluster's ingress, and prints its CA.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, anyhow, bail};
-use dray_api::manifest::{self, Definition};
-use dray_client::{Client, Selection, request_id};
-use dray_model::ingress::{
-    CADDYFILE_KEY, NAMESPACE, OPTIONS_CONFIG, OPTIONS_KEY, ROUTES_DIR, ROUTES_SECRET, STATUS_PORT,
-    WORKLOAD,
-};
+use anyhow::{Context as _, Result, bail};
+use dray_api::manifest::Definition;
+use dray_client::{Client, request_id};
+use dray_model::ingress::{NAMESPACE, WORKLOAD};
 use dray_model::namespace::{moved, short};
+use dray_proto::v1::apply_response::Message;
+use dray_proto::v1::apply_result::Result as Applied;
+use dray_proto::v1::ingress_service_client::IngressServiceClient;
 use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 use dray_proto::v1::{self as wire, exec_request, exec_response};
-use serde_json::{Value, json};
 
-use crate::apply::request::send;
-use crate::output::Printer;
+use crate::apply::request::{self, Responses};
+use crate::output::{Printer, message_yaml};
 use crate::stream::container::{containers, next, open_streams};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready, with_timeout};
 
-const OPTIONS_DIR: &str = "/etc/caddy/options";
 const INTERNAL_CA: &str = "/data/caddy/pki/authorities/local/root.crt";
 
 const ENABLE_HELP: &str = "\
@@ -95,28 +92,24 @@ struct EnableArgs {
     wait: WaitFlags,
 }
 
-/// The settings of Caddy's container. Those without a flag stay as they are.
-struct ContainerSettings {
-    image: String,
-    http_port: u32,
-    https_port: u32,
-}
+impl EnableArgs {
+    fn request(&self) -> Result<wire::EnableIngressRequest> {
+        let acme_ca = match &self.acme_ca {
+            Some(path) => std::fs::read_to_string(path)
+                .with_context(|| format!("failed to read {}", path.display()))?,
+            None => String::new(),
+        };
 
-impl ContainerSettings {
-    async fn resolve(args: &EnableArgs, client: &Client) -> Result<ContainerSettings> {
-        let workload = client.find::<wire::Workload>(WORKLOAD).await?;
-        let present = workload.and_then(|workload| workload.spec?.template?.containers.pop());
-        let published =
-            |port: u32| present.as_ref()?.ports.iter().find(|one| one.port == port)?.publish;
-
-        Ok(ContainerSettings {
-            http_port: args.http_port.map(u32::from).or(published(80)).unwrap_or(80),
-            https_port: args.https_port.map(u32::from).or(published(443)).unwrap_or(443),
-            image: args
-                .image
-                .clone()
-                .or(present.map(|container| container.image))
-                .unwrap_or("caddy:2".into()),
+        Ok(wire::EnableIngressRequest {
+            floating_ip: self.floating_ip.clone().unwrap_or_default(),
+            http_port: self.http_port.unwrap_or_default().into(),
+            https_port: self.https_port.unwrap_or_default().into(),
+            image: self.image.clone().unwrap_or_default(),
+            email: self.email.clone().unwrap_or_default(),
+            acme_server: self.acme_server.clone().unwrap_or_default(),
+            acme_ca,
+            options: self.options.clone(),
+            validate_only: self.print,
         })
     }
 }
@@ -132,19 +125,23 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
 }
 
 async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result<()> {
-    let settings = ContainerSettings::resolve(args, client).await?;
-    let documents = documents(args, &settings, client).await?;
+    let settings = args.request()?;
+    let start =
+        async |channel| IngressServiceClient::new(channel).enable_ingress(settings.clone()).await;
     if args.print {
-        return documents.iter().try_for_each(|document| {
-            out.line("---").map_err(Into::into).and_then(|()| out.yaml(document))
-        });
+        return request::call(client, start, out, print_documents).await;
     }
 
-    let definitions: Vec<_> = documents.iter().map(definition).collect::<Result<_>>()?;
-    send(client, definitions, wire::ApplyRequest::default(), out).await?;
+    let follow =
+        async |responses: Responses, out: &mut Printer| responses.results(client, out).await;
+    let Some(Applied::Workload(wire::PutWorkloadResponse { workload: Some(workload), .. })) =
+        request::call(client, start, out, follow).await?.pop()
+    else {
+        bail!("the scheduler's response has no workload");
+    };
+
     if args.wait.is_enabled() {
-        wait_until_ready(client, vec![WaitGoal::after_apply(&client.get(WORKLOAD).await?)], out)
-            .await?;
+        wait_until_ready(client, vec![WaitGoal::after_apply(&workload)], out).await?;
     }
 
     let floating_ip = client
@@ -158,8 +155,8 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
             "ingress enabled on {address}; point your hosts' DNS records at it"
         ))?,
         None if args.wait.is_enabled() => out.line(format_args!(
-            "ingress enabled on ports {} and {} of every node",
-            settings.http_port, settings.https_port
+            "ingress enabled on ports {} of every node",
+            published_ports(&workload).join(" and ")
         ))?,
         None => out.line("ingress enabled")?,
     }
@@ -167,124 +164,28 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
     Ok(())
 }
 
-/// Returns the ingress's manifests, without those that exist and that others write to.
-async fn documents(
-    args: &EnableArgs,
-    settings: &ContainerSettings,
-    client: &Client,
-) -> Result<Vec<Value>> {
-    let document = |kind, name: &str, (field, content): (&str, Value)| json!({ "apiVersion": "dray/v1", "kind": kind, "metadata": { "name": name }, field: content });
-    let mut documents = Vec::new();
-    if client.find::<wire::Namespace>(NAMESPACE).await?.is_none() {
-        documents.push(document("Namespace", NAMESPACE, ("spec", json!({}))));
+async fn print_documents(mut responses: Responses, out: &mut Printer) -> Result<()> {
+    while let Some(message) = responses.next(out).await? {
+        let Message::Document(wire::Document { object: Some(object) }) = message else { continue };
+        let yaml = match &object {
+            Definition::Namespace(namespace) => message_yaml(namespace)?,
+            Definition::Secret(secret) => message_yaml(secret)?,
+            Definition::Config(config) => message_yaml(config)?,
+            Definition::Workload(workload) => message_yaml(workload)?,
+            _ => bail!("the ingress has an unknown kind of object; upgrade clusterctl"),
+        };
+
+        out.line("---")?;
+        out.bytes(yaml.as_bytes())?;
     }
 
-    if client.find::<wire::Secret>(ROUTES_SECRET).await?.is_none() {
-        let first = format!(
-            "{{\n\tadmin off\n}}\n:{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond 404\n}}\n"
-        );
-        documents.push(document(
-            "Secret",
-            ROUTES_SECRET,
-            ("data", json!({ CADDYFILE_KEY: first })),
-        ));
-    }
-
-    let floating_ip = match args.floating_ip.clone() {
-        Some(chosen) => Some(chosen).filter(|chosen| chosen != "none"),
-        None => default_floating_ip(client).await?,
-    };
-    let has_options = args.email.is_some()
-        || args.acme_server.is_some()
-        || args.acme_ca.is_some()
-        || !args.options.is_empty();
-    if has_options || client.find::<wire::Config>(OPTIONS_CONFIG).await?.is_none() {
-        documents.push(document("Config", OPTIONS_CONFIG, ("data", options(args)?)));
-    }
-
-    documents.push(document("Workload", WORKLOAD, ("spec", spec(settings, floating_ip))));
-    Ok(documents)
+    Ok(())
 }
 
-/// An ingress that exists keeps its address, because DNS points at it.
-async fn default_floating_ip(client: &Client) -> Result<Option<String>> {
-    if let Some(spec) =
-        client.find::<wire::Workload>(WORKLOAD).await?.and_then(|workload| workload.spec)
-    {
-        return Ok(Some(spec.floating_ip).filter(|ip| !ip.is_empty()));
-    }
-
-    let pools = client.list::<wire::IpPool>(&Selection::default()).await?;
-    let is_allowed = |spec: wire::IpPoolSpec| {
-        spec.namespaces.is_empty() || spec.namespaces.contains(&NAMESPACE.into())
-    };
-    Ok(pools.into_iter().filter_map(|pool| pool.spec).any(is_allowed).then(|| "auto".into()))
-}
-
-fn options(args: &EnableArgs) -> Result<Value> {
-    let mut data = json!({});
-    let mut lines = Vec::new();
-    lines.extend(args.email.iter().map(|email| format!("email {email}")));
-    lines.extend(args.acme_server.iter().map(|url| format!("acme_ca {url}")));
-
-    if let Some(path) = &args.acme_ca {
-        data["acme-ca.pem"] = std::fs::read_to_string(path)
-            .with_context(|| format!("failed to read {}", path.display()))?
-            .into();
-        lines.push(format!("acme_ca_root {OPTIONS_DIR}/acme-ca.pem"));
-    }
-
-    data[OPTIONS_KEY] = ([lines, args.options.clone()].concat().join("\n") + "\n").into();
-    Ok(data)
-}
-
-fn spec(settings: &ContainerSettings, floating_ip: Option<String>) -> Value {
-    let port = |port: u16, publish: u32| json!({ "port": port, "publish": floating_ip.is_none().then_some(publish) });
-    let container = json!({
-        "image": settings.image,
-        "command": ["caddy", "run", "--watch", "--config", format!("{ROUTES_DIR}/{CADDYFILE_KEY}")],
-        "env": [
-            { "name": "XDG_DATA_HOME", "value": "/data" },
-            { "name": "XDG_CONFIG_HOME", "value": "/tmp" },
-        ],
-        "ports": [port(80, settings.http_port), port(443, settings.https_port)],
-        "resources": { "requests": { "cpu": "100m", "memory": "64Mi" } },
-        "files": [
-            { "path": ROUTES_DIR, "secret": short(ROUTES_SECRET), "onChange": "update" },
-            { "path": OPTIONS_DIR, "config": short(OPTIONS_CONFIG), "onChange": "update" },
-        ],
-        "tmpfs": [{ "mountPath": "/tmp", "size": "16Mi" }],
-        // Old certificates are better than no ingress, so the replica may be of any age.
-        "volumes": [{
-            "name": "data",
-            "mountPath": "/data",
-            "size": "256Mi",
-            "replicas": 2,
-            "replicationInterval": "10s",
-            "maxLag": "365days",
-        }],
-        "healthcheck": {
-            "http": { "port": STATUS_PORT, "path": "/healthz" },
-            "interval": "5s",
-            "timeout": "5s",
-            "failureThreshold": 6,
-        },
-    });
-
-    json!({
-        "floatingIP": floating_ip,
-        "priority": i32::MAX,
-        "onNodeLoss": "restart",
-        "lease": "0s",
-        "update": { "minReady": "2s" },
-        "migration": { "timeout": "1m", "onTimeout": "force" },
-        "template": { "containers": [container] },
-    })
-}
-
-fn definition(document: &Value) -> Result<Definition> {
-    let parsed = manifest::parse(&document.to_string()).pop().context("the manifest is empty")?;
-    Ok(parsed.map_err(|problems| anyhow!("invalid settings: {problems:?}"))?.definition)
+fn published_ports(workload: &wire::Workload) -> Vec<String> {
+    let templates = workload.spec.iter().filter_map(|spec| spec.template.as_ref());
+    let ports = templates.flat_map(|template| &template.containers).flat_map(|one| &one.ports);
+    ports.filter_map(|port| port.publish).map(|port| port.to_string()).collect()
 }
 
 async fn disable(client: &Client, out: &mut Printer) -> Result<()> {

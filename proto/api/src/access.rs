@@ -69,7 +69,7 @@ const TABLE: &[(Right, &str)] = &[
         "PutNamespace DeleteNamespace PutBackupSchedule DeleteBackupSchedule RunBackupSchedule \
          ListVolumeBackups PullImage PushImage SearchImages TagImage ExportImage ImportImage \
          DeleteImage CommitImage CordonNode UncordonNode DrainNode TaintNode ConfigureBalancer \
-         Rebalance PauseMaintenance CancelMaintenance",
+         Rebalance PauseMaintenance CancelMaintenance EnableIngress",
     ),
     // An imported checkpoint or volume is parsed by CRIU or the kernel as root, and so is a backup,
     // which anybody with the repository's password can forge. A registry's settings decide where

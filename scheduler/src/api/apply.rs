@@ -53,14 +53,14 @@ pub(super) struct ApplyOptions {
 }
 
 /// Where a request's documents came from, which decides how an error names their fields.
-enum Origin {
+pub(super) enum Origin {
     Text(Vec<Document>),
     Messages,
     Single,
 }
 
 /// A valid document, and the etag that its object must have.
-struct Item {
+pub(super) struct Item {
     object: Checked,
     etag: String,
 }
@@ -113,13 +113,21 @@ impl ApplyService for Api {
         Ok(produce(move |out| async move {
             let (_, results) =
                 api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
-
-            for result in results {
-                let result = wire::ApplyResult { result: Some(result) };
-                out.send(wire::ApplyResponse { message: Some(Message::Result(result)) }).await?;
-            }
-            Ok(())
+            out.report_results(results).await
         }))
+    }
+}
+
+impl Sender<wire::ApplyResponse> {
+    pub(super) async fn report(&self, message: Message) -> Result<(), Status> {
+        self.send(wire::ApplyResponse { message: Some(message) }).await
+    }
+
+    pub(super) async fn report_results(&self, results: Vec<Applied>) -> Result<(), Status> {
+        for result in results {
+            self.report(Message::Result(wire::ApplyResult { result: Some(result) })).await?;
+        }
+        Ok(())
     }
 }
 
@@ -172,7 +180,11 @@ impl Api {
     }
 
     /// A declarative object needs the right of its own `Put` call.
-    async fn authorize_items(&self, items: &[Item], options: &ApplyOptions) -> Result<(), Status> {
+    pub(super) async fn authorize_items(
+        &self,
+        items: &[Item],
+        options: &ApplyOptions,
+    ) -> Result<(), Status> {
         self.read_barrier().await?;
         for item in items {
             let Checked::Object(object) = &item.object else { continue };
@@ -197,7 +209,7 @@ impl Api {
 
     /// [`Api::authorize_items`] has passed a read barrier, so this scheduler's state is recent
     /// enough for every check.
-    async fn apply_all(
+    pub(super) async fn apply_all(
         &self,
         items: &[Item],
         origin: &Origin,
@@ -402,7 +414,14 @@ impl Api {
 }
 
 impl Item {
-    fn change(&self) -> Change {
+    /// Has the write refused if the object exists, so that it can't replace what somebody else has
+    /// created since the caller found it missing.
+    pub(super) fn require_absent(&mut self) {
+        // No object has this etag, and a missing object matches any.
+        self.etag = "absent".into();
+    }
+
+    pub(super) fn change(&self) -> Change {
         match &self.object {
             Checked::Workload(workload) => Change::Workload(workload.name.clone()),
             Checked::Secret(secret) => Change::Secret(secret.id.clone()),
@@ -438,7 +457,7 @@ fn workloads(items: &[Item]) -> impl Iterator<Item = (usize, &CheckedWorkload)> 
 }
 
 impl Origin {
-    fn check(
+    pub(super) fn check(
         &self,
         definitions: Vec<Definition>,
         namespace: Option<&str>,

@@ -1,7 +1,11 @@
 //! `IngressService`.
 
+mod objects;
+
 use std::collections::BTreeSet;
 
+use dray_api::manifest::identify;
+use dray_model::ingress::{NAMESPACE, ROUTES_SECRET};
 use dray_model::object::key;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
@@ -9,18 +13,60 @@ use dray_scheduler_core::ingress::{self, Site};
 use dray_scheduler_core::state::IngressHost;
 use dray_scheduler_core::{Change, Refusal, State};
 use imbl::OrdMap;
-use tonic::Status;
+use tonic::{Request, Status};
+use wire::apply_response::Message;
 use wire::ingress_service_server::IngressService;
 
-use super::Api;
+use super::apply::{ApplyOptions, Origin};
 use super::kind::{Kind, View, reads, render_conditions};
+use super::stream::{ResponseStream, produce};
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
 
 impl IngressService for Api {
+    type EnableIngressStream = ResponseStream<wire::ApplyResponse>;
+
     reads! {
         get_ingress(GetIngressRequest) -> Ingress,
         list_ingresses(ListIngressesRequest) -> ListIngressesResponse,
         watch_ingresses(WatchIngressesRequest) -> WatchIngressesResponse in WatchIngressesStream,
         wait_ingress(WaitIngressRequest) = "Ready"
+    }
+
+    async fn enable_ingress(
+        &self,
+        request: Request<wire::EnableIngressRequest>,
+    ) -> RpcResult<Self::EnableIngressStream> {
+        let request = request.into_inner();
+        let validate_only = request.validate_only;
+        let state = self.snapshot().await?;
+        let definitions =
+            self.compute(u64::MAX, move || objects::definitions(&state, &request)).await??;
+
+        let mut items = Origin::Single.check(definitions.clone(), None)?;
+        for (item, definition) in items.iter_mut().zip(&definitions) {
+            let (_, metadata) = identify(definition);
+            if [NAMESPACE, ROUTES_SECRET].contains(&metadata.name.as_str()) {
+                item.require_absent();
+            }
+        }
+
+        let options =
+            ApplyOptions { write: WriteOptions::idempotent(validate_only), ..Default::default() };
+        self.authorize_items(&items, &options).await?;
+
+        let api = self.clone();
+        Ok(produce(move |out| async move {
+            if validate_only {
+                for definition in definitions {
+                    let document = wire::Document { object: Some(definition) };
+                    out.report(Message::Document(document)).await?;
+                }
+            }
+
+            let (_, results) = api.apply_all(&items, &Origin::Single, options, Some(&out)).await?;
+            out.report_results(results).await
+        }))
     }
 }
 

@@ -15,6 +15,7 @@ use wire::balancer_service_client::BalancerServiceClient;
 use wire::checkpoint_service_client::CheckpointServiceClient;
 use wire::config_service_client::ConfigServiceClient;
 use wire::container_service_client::ContainerServiceClient;
+use wire::ingress_service_client::IngressServiceClient;
 use wire::migration_service_client::MigrationServiceClient;
 use wire::namespace_service_client::NamespaceServiceClient;
 use wire::node_service_client::NodeServiceClient;
@@ -432,11 +433,40 @@ async fn host_says_that_the_ingress_is_not_enabled() {
     check_reads::<wire::Ingress>(&admin, "shop.example.com").await;
 
     let wait = message!(WaitIngressRequest { name: "shop.example.com", timeout: millis(50) });
-    let refused = wire::ingress_service_client::IngressServiceClient::new(admin)
-        .wait_ingress(wait)
-        .await
-        .unwrap_err();
+    let refused = IngressServiceClient::new(admin).wait_ingress(wait).await.unwrap_err();
     assert!(refused.message().contains("clusterctl ingress enable"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ingress_is_enabled_and_keeps_its_settings() {
+    let (_lab, admin) = TestCluster::start_single().await;
+    let enable = async |request: wire::EnableIngressRequest| {
+        let mut client = IngressServiceClient::new(admin.clone());
+        client.enable_ingress(request).await?.into_inner().try_collect::<Vec<_>>().await
+    };
+    let name = "ingress.dray-system";
+
+    let injected = message!(EnableIngressRequest { email: "a@example.com\nadmin :2019" });
+    assert_eq!(reason(enable(injected).await), Reason::InvalidField);
+
+    let image = "redis:7";
+    let dry_run = message!(EnableIngressRequest { image: image, validate_only: true });
+    let is_document = |response: &&wire::ApplyResponse| {
+        matches!(response.message, Some(wire::apply_response::Message::Document(_)))
+    };
+    assert_eq!(enable(dry_run).await.unwrap().iter().filter(is_document).count(), 4);
+    assert_eq!(reason(get::<wire::Workload>(admin.clone(), name).await), Reason::NotFound);
+
+    let email = "a@example.com";
+    let first = message!(EnableIngressRequest { image: image, http_port: 8080u32, email: email });
+    enable(first).await.unwrap();
+    let results = enable(message!(EnableIngressRequest { https_port: 8443u32 })).await.unwrap();
+    assert_eq!(results.len(), 1, "the options and the routes must stay as they are");
+
+    let spec = get::<wire::Workload>(admin.clone(), name).await.unwrap().spec.unwrap();
+    let container = spec.template.unwrap().containers.remove(0);
+    let ports: Vec<_> = container.ports.iter().map(|port| port.publish).collect();
+    assert_eq!((container.image.as_str(), ports), (image, vec![Some(8080), Some(8443)]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,6 +22,7 @@ const CLUSTER: Tests = &[
         "calls::host_says_that_the_ingress_is_not_enabled",
         "GetIngress ListIngresses WatchIngresses WaitIngress",
     ),
+    ("calls::ingress_is_enabled_and_keeps_its_settings", "EnableIngress"),
     (
         "calls::maintenance_is_started_paused_resumed_and_canceled",
         "GetMaintenance StartMaintenance PauseMaintenance ResumeMaintenance CancelMaintenance",
