@@ -44,12 +44,12 @@ impl Manifests {
 
         let files: Vec<_> = files.into_iter().map(|file| (file.name.into(), file.text)).collect();
         match dray_compose::convert(&files, &args.options(namespace)) {
-            Ok(project) if namespace.is_some_and(|namespace| namespace != project.name) => {
+            Ok((project, _)) if namespace.is_some_and(|namespace| namespace != project.name) => {
                 let problem = "differs from --namespace, but a Compose project is a namespace; \
                                use only one of them";
                 vec![ManifestProblem::in_file("--project-name", problem)]
             }
-            Ok(project) => self.add_converted(project),
+            Ok((project, _)) => self.add_converted(project),
             Err(found) => found
                 .iter()
                 .map(|problem| ManifestProblem::in_compose(&problem.location, &problem.text))

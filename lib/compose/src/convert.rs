@@ -22,6 +22,7 @@ use groups::ServiceGroup;
 use objects::DataKind;
 use services::Service;
 
+use crate::inputs::Inputs;
 use crate::node::{Node, Result, suggestion};
 use crate::read::{MergedProject, merge};
 use crate::report::Diagnostics;
@@ -33,7 +34,8 @@ const NAME_MAX: usize = 52;
 /// State shared by all Compose conversion steps: the merged Compose files, and the diagnostics,
 /// secrets, configs and image builds collected so far.
 struct Context<'a> {
-    merged: &'a MergedProject,
+    merged: &'a MergedProject<'a>,
+    inputs: &'a Inputs<'a>,
     report: &'a mut Diagnostics,
     objects: BTreeMap<(DataKind, String), Node>,
     external: Vec<Manifest>,
@@ -43,9 +45,10 @@ struct Context<'a> {
 /// Converts some keys of a Compose service into fields of a manifest fragment.
 type ConvertStep = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
 
-pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Project {
+pub(crate) fn project(merged: &MergedProject<'_>, report: &mut Diagnostics) -> Project {
     let mut cx = Context {
         merged,
+        inputs: merged.inputs,
         report,
         objects: BTreeMap::new(),
         external: Vec::new(),
@@ -157,6 +160,7 @@ fn manifest(
     let mut spec = cx.run(deploy::STEPS, main);
     let connected = network::connect(cx, group, groups, &mut spec);
     cx.report.keep(connected);
+    cx.report.keep(cx.inputs.budget.spend_on(&spec));
 
     let mut containers = Vec::new();
     for service in group.containers() {
@@ -221,10 +225,16 @@ impl<'a> Context<'a> {
     /// first.
     fn run(&mut self, steps: &[ConvertStep], service: &Service<'_>) -> Node {
         let mut fields = service.node.with_keys(&[]);
+        if self.inputs.budget.is_used_up() {
+            return fields;
+        }
+
         for step in steps {
             let done = step(self, service, &mut fields);
             self.report.keep(done);
         }
+
+        self.report.keep(self.inputs.budget.spend_on(&fields));
         fields
     }
 
@@ -232,11 +242,17 @@ impl<'a> Context<'a> {
     /// file.
     fn defined(&self, section: &str, name: &str, used_at: &Node) -> Result<&'a Node> {
         let all = self.merged.root.entries_at(section)?;
-        all.iter().find(|(known, _)| known == name).map(|(_, node)| node).ok_or_else(|| {
-            let hint = suggestion(name, all.iter().map(|(known, _)| known.as_str()));
-            used_at
-                .diagnostic(format!("{name:?} is not defined in the top-level `{section}`{hint}"))
-        })
+        let Some((_, definition)) = all.iter().find(|(known, _)| known == name) else {
+            let known = all.iter().map(|(known, _)| known.as_str());
+            let hint = if self.report.is_full() { String::new() } else { suggestion(name, known) };
+            return Err(used_at.diagnostic(format!(
+                "{name:?} is not defined in the top-level `{section}`{hint}"
+            )));
+        };
+
+        // The caller may copy the definition.
+        self.inputs.budget.spend_on(definition)?;
+        Ok(definition)
     }
 }
 

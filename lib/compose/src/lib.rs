@@ -1,8 +1,9 @@
 //! Converts Compose files to manifests. `docs/compose.md` documents how each key is handled.
 //!
-//! This crate only reads files; it has no side effects and never contacts a cluster. Every value
-//! keeps its source location, even in the generated manifests, so a later validation error can
-//! point to the line in the Compose file.
+//! [`convert`] reads this machine's files, and also returns what it has used as a [`Bundle`].
+//! [`Bundle::convert`] gives the same project without any I/O, which is how a scheduler converts a
+//! request. Every value keeps its source location, even in the generated manifests, so a later
+//! validation error can point to the line in the Compose file.
 //!
 //! ```text
 //! read:    YAML -> interpolation -> long syntax -> extends, include, override files -> one tree
@@ -11,20 +12,33 @@
 
 #![forbid(unsafe_code)]
 
+mod bundle;
 mod convert;
+mod inputs;
+mod limits;
+mod local;
 mod node;
 mod read;
 mod report;
 pub mod short_syntax;
+mod source;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use bundle::BundleSource;
+pub use bundle::{Attachment, Bundle};
+use inputs::Inputs;
+use limits::{Budget, TOO_LARGE};
+use local::LocalSource;
+pub use local::files_in;
 pub use node::Diagnostic;
 use node::Node;
 pub use node::{ComposeFile, SourceLocation};
-pub use read::{files_in, is_compose};
+pub use read::is_compose;
 use report::Diagnostics;
+pub use source::Permissions;
+use source::Source;
 
 /// The label that marks the workloads and the namespace that a Compose project created.
 pub const PROJECT_LABEL: &str = "compose";
@@ -33,7 +47,7 @@ pub const PROJECT_LABEL: &str = "compose";
 pub type Variables = BTreeMap<String, String>;
 
 /// Options for converting Compose files to manifests, from the command line and the environment.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct ComposeOptions {
     /// Overrides the Compose project name, which is otherwise derived from the Compose files and
     /// their directory.
@@ -42,7 +56,7 @@ pub struct ComposeOptions {
     pub profiles: Vec<String>,
     /// Env files to read instead of `.env`.
     pub env_files: Vec<PathBuf>,
-    /// The caller's environment variables. They take precedence over env files.
+    /// The caller's environment variables. They take precedence over env files. `~` is `HOME`.
     pub environment: Variables,
 }
 
@@ -165,19 +179,55 @@ impl std::fmt::Debug for Manifest {
 }
 
 /// Merges Compose files, given as path and contents, and converts them to Dray manifests. Later
-/// files override earlier ones.
+/// files override earlier ones. The bundle has only the files and variables that were used.
 ///
 /// # Errors
 /// Returns a diagnostic for every invalid or unsupported setting.
 pub fn convert(
     files: &[(PathBuf, String)],
     options: &ComposeOptions,
+) -> Result<(Project, Bundle), Vec<Diagnostic>> {
+    let directory = std::env::current_dir().map_err(|cause| {
+        let problem = format!("failed to resolve the working directory: {cause}");
+        vec![SourceLocation::of(".".into()).diagnostic(problem)]
+    })?;
+
+    let source = LocalSource::new(&options.environment);
+    let project = convert_from(&source, &directory, files, options)?;
+
+    let (environment, attachments) = source.finish();
+    let options = ComposeOptions { environment, ..options.clone() };
+    Ok((project, Bundle { files: files.to_vec(), options, directory, attachments }))
+}
+
+impl Bundle {
+    /// Like [`convert`], but reads no file or variable of this machine.
+    ///
+    /// # Errors
+    /// Returns a diagnostic for every invalid or unsupported setting, and every missing attachment.
+    pub fn convert(&self) -> Result<Project, Vec<Diagnostic>> {
+        convert_from(&BundleSource::new(self), &self.directory, &self.files, &self.options)
+    }
+}
+
+fn convert_from(
+    source: &dyn Source,
+    directory: &Path,
+    files: &[(PathBuf, String)],
+    options: &ComposeOptions,
 ) -> Result<Project, Vec<Diagnostic>> {
+    let inputs = Inputs { source, directory, budget: Budget::default() };
     let mut report = Diagnostics::default();
-    let merged = read::project(files, options, &mut report);
+    let merged = read::project(&inputs, files, options, &mut report);
     // Converting an incomplete tree would only produce follow-up errors for the same mistakes.
     let merged = report.keep(merged).filter(|_| report.is_ok());
     let project = merged.map(|merged| convert::project(&merged, &mut report));
+
+    if inputs.budget.is_used_up() {
+        let first = files.first().map_or(directory, |(path, _)| path);
+        return Err(vec![inputs.location(first).diagnostic(TOO_LARGE)]);
+    }
+
     match (project, report.finish()) {
         (Some(project), (errors, warnings)) if errors.is_empty() => {
             Ok(Project { warnings, ..project })

@@ -23,6 +23,8 @@ pub struct ComposeFile {
     pub name: String,
     /// The absolute directory against which the file's relative paths are resolved.
     pub(crate) dir: PathBuf,
+    /// The directory that `~` stands for.
+    pub(crate) home: Option<PathBuf>,
 }
 
 /// The location of a value in a Compose file or env file.
@@ -39,9 +41,9 @@ pub struct SourceLocation {
 
 impl SourceLocation {
     /// Returns a location that refers to a whole file.
-    pub(crate) fn of(path: &Path) -> SourceLocation {
+    pub(crate) fn of(name: String) -> SourceLocation {
         SourceLocation {
-            file: Arc::new(ComposeFile { name: display_path(path), ..ComposeFile::default() }),
+            file: Arc::new(ComposeFile { name, ..ComposeFile::default() }),
             ..SourceLocation::default()
         }
     }
@@ -75,12 +77,20 @@ pub(crate) fn choice<T: Copy>(node: &Node, table: &[(&str, T)]) -> Result<T> {
 /// Resolves a YAML scalar to an absolute path, relative to its Compose file's directory. `~`
 /// expands to the user's home directory.
 pub(crate) fn resolve_path(node: &Node) -> Result<PathBuf> {
+    /// Linux's `PATH_MAX`.
+    const PATH_BYTES_MAX: usize = 4096;
+
     let path = Path::new(node.text()?);
-    let absolute = match (path.strip_prefix("~"), std::env::home_dir()) {
-        (Ok(rest), Some(home)) => home.join(rest),
-        _ => node.location.file.dir.join(path),
+    let ComposeFile { dir, home, .. } = &*node.location.file;
+    let (start, rest) = match (path.strip_prefix("~"), home) {
+        (Ok(rest), Some(home)) => (home, rest),
+        _ => (dir, path),
     };
-    Ok(normalize_path(&absolute))
+
+    if start.as_os_str().len() + rest.as_os_str().len() > PATH_BYTES_MAX {
+        return Err(node.diagnostic(format!("the path exceeds {PATH_BYTES_MAX} bytes")));
+    }
+    Ok(normalize_path(&dir.join(start).join(rest)))
 }
 
 /// Normalizes an absolute path lexically, removing `.`, `..` and a trailing slash. Symlinks aren't
@@ -96,16 +106,19 @@ pub(crate) fn normalize_path(path: &Path) -> PathBuf {
     clean
 }
 
-/// Formats a path for messages, relative to the working directory if possible.
-pub(crate) fn display_path(path: &Path) -> String {
-    let here = std::env::current_dir().unwrap_or_default();
-    path.strip_prefix(here).unwrap_or(path).display().to_string()
-}
-
 /// Returns a suffix for an error about an unknown name. It suggests the closest known name, or
 /// lists the known names if there are few.
 pub(crate) fn suggestion<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
-    let known: Vec<&str> = known.into_iter().collect();
+    // The time to compare two names grows with the product of their lengths.
+    const NAME_BYTES_MAX: usize = 48;
+    const NAMES_MAX: usize = 256;
+
+    if written.len() > NAME_BYTES_MAX {
+        return String::new();
+    }
+
+    let known: Vec<&str> =
+        known.into_iter().filter(|name| name.len() <= NAME_BYTES_MAX).take(NAMES_MAX).collect();
     let nearest = known.iter().map(|name| (strsim::osa_distance(written, name), name)).min();
     match nearest {
         Some((distance, name)) if distance <= 1 + written.len() / 4 => {

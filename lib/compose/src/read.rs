@@ -7,58 +7,37 @@ mod merge;
 mod variables;
 mod yaml;
 
-use std::io::Read;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::Arc;
 
 pub(crate) use merge::merge;
 
-use crate::node::{
-    ComposeFile, Node, Result, SourceLocation, Value, display_path, normalize_path, resolve_path,
-    suggestion,
-};
+use crate::inputs::{Inputs, NAME_VARIABLE, Scope};
+use crate::limits::{Budget, ENTRIES_MAX, KEY_BYTES_MAX, check_services, check_shape};
+use crate::node::{ComposeFile, Node, Result, Value, resolve_path, suggestion};
 use crate::report::Diagnostics;
 use crate::{ComposeOptions, Variables};
 
-/// Maximum size of a Compose file or env file.
-const TEXT_BYTES_MAX: usize = 4 << 20;
 /// Maximum depth of `extends` or `include`. A deeper chain is reported as a cycle.
 const NESTING_DEPTH_MAX: usize = 32;
-const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
 /// The result of merging all Compose files of a project.
-pub(crate) struct MergedProject {
+pub(crate) struct MergedProject<'a> {
+    pub(crate) inputs: &'a Inputs<'a>,
     /// The Compose project's directory, with symlinks resolved.
     pub(crate) dir: PathBuf,
     /// The project's name, spelled as a namespace: `My_App` is `my-app`.
     pub(crate) name: String,
     pub(crate) root: Node,
-    pub(crate) variables: Variables,
+    pub(crate) variables: Scope<'a>,
     pub(crate) profiles: Vec<String>,
-}
-
-/// Returns the Compose file in a directory and its override file, if they exist.
-pub fn files_in(dir: &Path) -> Vec<PathBuf> {
-    let find = |infix: &str| {
-        let names = [
-            ("compose", "yaml"),
-            ("compose", "yml"),
-            ("docker-compose", "yml"),
-            ("docker-compose", "yaml"),
-        ];
-
-        names
-            .iter()
-            .map(|(stem, ending)| dir.join(format!("{stem}{infix}.{ending}")))
-            .find(|path| path.is_file())
-    };
-
-    find("").map_or(Vec::new(), |main| [main].into_iter().chain(find(".override")).collect())
 }
 
 /// Whether `text` looks like a Compose file rather than a manifest, even if it is malformed.
 pub fn is_compose(text: &str) -> bool {
-    let documents = yaml::documents(&Arc::default(), text);
+    let documents = yaml::documents(&Arc::default(), text, &Budget::default());
     let has = |key: &str| match &documents {
         Ok(documents) => documents.iter().any(|document| document.get(key).is_some()),
         Err(_) => text.lines().any(|line| line.split(':').next() == Some(key)),
@@ -67,39 +46,44 @@ pub fn is_compose(text: &str) -> bool {
     !has("apiVersion") && !has("kind") && keys.into_iter().any(has)
 }
 
-pub(crate) fn project(
+pub(crate) fn project<'a>(
+    inputs: &'a Inputs<'a>,
     files: &[(PathBuf, String)],
     options: &ComposeOptions,
     report: &mut Diagnostics,
-) -> Result<MergedProject> {
-    let dir = dir_of(files.first().map_or(Path::new("-"), |(path, _)| path))?;
-    let mut variables = with_files(&options.environment, &options.env_files, &dir)?;
+) -> Result<MergedProject<'a>> {
+    let first = files.first().map_or(Path::new("-"), |(path, _)| path);
+    let dir = dir_of(inputs, first);
+    let mut variables = with_files(inputs, &Scope::new(inputs), &options.env_files, &dir)?;
     let mut documents = Vec::new();
     for (path, text) in files {
-        documents.extend(parse(path, text, &dir)?);
+        documents.extend(parse(inputs, path, text, &dir)?);
     }
 
-    let chosen =
-        options.name.as_ref().or(variables.get(NAME_VARIABLE)).filter(|name| !name.is_empty());
-    let name = match (chosen, documents.iter().rev().find_map(|document| document.find("name"))) {
-        (Some(name), _) => name.clone(),
-        (None, Some(name)) => {
-            variables::expand(name.text()?, &variables).map_err(|why| name.diagnostic(why))?
-        }
+    let chosen = options.name.clone().or_else(|| variables.get(NAME_VARIABLE));
+    let written = documents.iter().rev().find_map(|document| document.find("name"));
+    let name = match (chosen.filter(|name| !name.is_empty()), written) {
+        (Some(name), _) => name,
+        (None, Some(name)) => variables::expand(name.text()?, &|name| variables.get(name))
+            .map_err(|why| name.diagnostic(why))?,
         (None, None) => dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase(),
     };
-    variables.insert(NAME_VARIABLE.into(), name.clone());
+    if name.len() > KEY_BYTES_MAX {
+        return Err(inputs.location(first).diagnostic("the project's name is too long"));
+    }
+    variables.project = Some(name.clone());
 
-    let profiles = match variables.get("COMPOSE_PROFILES").filter(|_| options.profiles.is_empty()) {
-        Some(list) => {
-            list.split(',').map(str::trim).filter(|name| !name.is_empty()).map(Into::into).collect()
-        }
-        None => options.profiles.clone(),
-    };
+    let profiles = profiles(options, &variables);
+    if profiles.len() > ENTRIES_MAX {
+        let problem = format!("more than {ENTRIES_MAX} profiles are selected");
+        return Err(inputs.location(first).diagnostic(problem));
+    }
 
-    let root = Reader { variables: &variables, report, includes: 0 }.merged(&documents)?;
+    let root = Reader::new(inputs, &variables, report, 0).merged(&documents)?;
+    check_services(&root)?;
     Ok(MergedProject {
-        dir: dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf()),
+        inputs,
+        dir: inputs.source.real_path(&dir).unwrap_or(dir),
         name: name
             .to_lowercase()
             .replace(|c: char| !c.is_ascii_alphanumeric(), "-")
@@ -111,73 +95,76 @@ pub(crate) fn project(
     })
 }
 
-/// Reads a file of at most `max_bytes` bytes. Errors are reported at `named_at`, the place in the
-/// Compose file that references it.
-pub(crate) fn bytes(path: &Path, max_bytes: usize, named_at: &SourceLocation) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let read = std::fs::File::open(path)
-        .and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut bytes));
-    read.map_err(|cause| {
-        named_at.diagnostic(format!("failed to read {}: {cause}", display_path(path)))
-    })?;
-
-    if bytes.len() > max_bytes {
-        return Err(named_at.diagnostic(format!(
-            "{} exceeds {} KiB",
-            display_path(path),
-            max_bytes >> 10
-        )));
+/// Returns the selected profiles, or more than [`ENTRIES_MAX`] of them.
+fn profiles(options: &ComposeOptions, variables: &Scope<'_>) -> Vec<String> {
+    if !options.profiles.is_empty() {
+        return options.profiles.iter().take(ENTRIES_MAX + 1).cloned().collect();
     }
 
-    Ok(bytes)
+    let list = variables.get("COMPOSE_PROFILES").unwrap_or_default();
+    let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
+    names.take(ENTRIES_MAX + 1).map(Into::into).collect()
 }
 
-/// Reads a UTF-8 text file. Errors are reported at `named_at`, the place in the Compose file that
-/// references it.
-pub(crate) fn text(path: &Path, named_at: &SourceLocation) -> Result<String> {
-    let text = String::from_utf8(bytes(path, TEXT_BYTES_MAX, named_at)?);
-    let text = text
-        .map_err(|_| named_at.diagnostic(format!("{} is not valid UTF-8", display_path(path))))?;
-    Ok(text.trim_start_matches('\u{feff}').into())
+fn dir_of(inputs: &Inputs<'_>, file: &Path) -> PathBuf {
+    inputs.absolute(&file.join(".."))
 }
 
-fn dir_of(file: &Path) -> Result<PathBuf> {
-    let path = std::path::absolute(file).map_err(|cause| {
-        SourceLocation::of(file).diagnostic(format!("failed to resolve the directory: {cause}"))
-    })?;
-    Ok(normalize_path(&path.join("..")))
+fn parse(inputs: &Inputs<'_>, path: &Path, text: &str, dir: &Path) -> Result<Vec<Node>> {
+    let home = inputs.budget.variable(|| inputs.source.variable("HOME")).map(PathBuf::from);
+    let file = ComposeFile { name: inputs.display(path), dir: dir.into(), home };
+    yaml::documents(&Arc::new(file), text, &inputs.budget)
 }
 
-fn parse(path: &Path, text: &str, dir: &Path) -> Result<Vec<Node>> {
-    yaml::documents(&Arc::new(ComposeFile { name: display_path(path), dir: dir.into() }), text)
-}
-
-/// Merges the variables of env files into `outer`, which takes precedence. If `files` is empty,
-/// reads `.env` in `dir`.
-fn with_files(outer: &Variables, files: &[PathBuf], dir: &Path) -> Result<Variables> {
-    let usual = Some(dir.join(".env")).filter(|path| files.is_empty() && path.is_file());
-    let mut all = outer.clone();
+/// Adds the variables of env files to `outer`, which takes precedence. If `files` is empty, reads
+/// `.env` in `dir`.
+fn with_files<'a>(
+    inputs: &Inputs<'_>,
+    outer: &Scope<'a>,
+    files: &[PathBuf],
+    dir: &Path,
+) -> Result<Scope<'a>> {
+    let usual = Some(dir.join(".env")).filter(|path| files.is_empty() && inputs.is_file(path));
+    let mut all = Variables::new();
     for path in files.iter().chain(&usual) {
-        let found = dotenv::parse(path, &text(path, &SourceLocation::of(path))?, &all)?;
-        all.extend(found.into_iter().filter(|(name, _)| !outer.contains_key(name)));
+        let file = inputs.location(path);
+        let known = |name: &str| {
+            outer.get(name).or_else(|| inputs.budget.variable(|| all.get(name).cloned()))
+        };
+        let found = dotenv::parse(&file, &inputs.text(path, &file)?, &known, &inputs.budget)?;
+        all.extend(found);
     }
-    Ok(all)
+
+    Ok(outer.with(all))
 }
 
 /// Reads Compose documents that share one set of interpolation variables.
 struct Reader<'a> {
-    variables: &'a Variables,
+    inputs: &'a Inputs<'a>,
+    variables: &'a Scope<'a>,
     report: &'a mut Diagnostics,
     /// Current nesting depth of Compose `include` entries.
     includes: usize,
+    /// The files that services extend. Each is parsed once.
+    extended: BTreeMap<PathBuf, Rc<Node>>,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    fn new(
+        inputs: &'a Inputs<'a>,
+        variables: &'a Scope<'a>,
+        report: &'a mut Diagnostics,
+        includes: usize,
+    ) -> Reader<'a> {
+        Reader { inputs, variables, report, includes, extended: BTreeMap::new() }
+    }
+
     fn merged(&mut self, documents: &[Node]) -> Result<Node> {
         let mut root = Node::default();
         for document in documents {
             merge(&mut root, self.document(document)?);
             merge::remove_reset(&mut root);
+            check_shape(&root)?;
         }
         Ok(root)
     }
@@ -209,6 +196,7 @@ impl Reader<'_> {
             }
 
             merge(&mut root, included);
+            check_shape(&root)?;
         }
 
         merge(&mut root, own);
@@ -217,6 +205,7 @@ impl Reader<'_> {
 
     /// Reads one service of a Compose document and resolves its `extends` chain.
     fn service(&mut self, document: &Node, written: &Node, chain: usize) -> Result<Node> {
+        self.inputs.budget.spend_on(written)?;
         let mut service = written.clone();
         variables::interpolate(&mut service, self.variables, self.report);
 
@@ -233,8 +222,8 @@ impl Reader<'_> {
             return Err(extends.diagnostic("services extend each other in a cycle"));
         }
 
-        let other = extends.find("file").map(extended_file).transpose()?;
-        let document = other.as_ref().unwrap_or(document);
+        let other = extends.find("file").map(|file| self.extended_file(file)).transpose()?;
+        let document = other.as_deref().unwrap_or(document);
         let name = extends.required("service")?.text()?;
         let services = document.entries_at("services")?;
         let Some((_, base)) = services.iter().find(|(known, _)| known == name) else {
@@ -245,8 +234,22 @@ impl Reader<'_> {
         let mut base = self.service(document, base, chain + 1)?;
         base.location = service.location.clone();
         merge(&mut base, service);
+        check_shape(&base)?;
 
         Ok(base)
+    }
+
+    fn extended_file(&mut self, file: &Node) -> Result<Rc<Node>> {
+        let path = resolve_path(file)?;
+        if let Some(document) = self.extended.get(&path) {
+            return Ok(Rc::clone(document));
+        }
+
+        let text = self.inputs.text(&path, &file.location)?;
+        let documents = parse(self.inputs, &path, &text, &dir_of(self.inputs, &path))?;
+        let document = Rc::new(documents.into_iter().next().unwrap_or_default());
+        self.extended.insert(path, Rc::clone(&document));
+        Ok(document)
     }
 
     /// Fills in a Compose service's environment variables and build arguments that are listed
@@ -257,7 +260,7 @@ impl Reader<'_> {
                 && let Value::Map(entries) = &mut service.slot_at(path).value
             {
                 for (name, node) in entries.iter_mut().filter(|(_, node)| node.is_null()) {
-                    node.value = self.variables.get(name).cloned().map_or(Value::Null, Value::Text);
+                    node.value = self.variables.get(name).map_or(Value::Null, Value::Text);
                 }
             }
         }
@@ -273,25 +276,20 @@ impl Reader<'_> {
         let files = paths(entry.find("path").unwrap_or(entry))?;
         let first =
             files.first().ok_or_else(|| entry.diagnostic("at least one file is required"))?;
-        let dir = entry.find("project_directory").map_or_else(|| dir_of(first), resolve_path)?;
+        let dir = match entry.find("project_directory") {
+            Some(written) => resolve_path(written)?,
+            None => dir_of(self.inputs, first),
+        };
         let env_files = entry.find("env_file").map_or(Ok(Vec::new()), paths)?;
-        let variables = with_files(self.variables, &env_files, &dir)?;
+        let variables = with_files(self.inputs, self.variables, &env_files, &dir)?;
         let mut documents = Vec::new();
         for path in &files {
-            documents.extend(parse(path, &text(path, &entry.location)?, &dir)?);
+            let text = self.inputs.text(path, &entry.location)?;
+            documents.extend(parse(self.inputs, path, &text, &dir)?);
         }
 
-        Reader { variables: &variables, report: self.report, includes: self.includes + 1 }
-            .merged(&documents)
+        Reader::new(self.inputs, &variables, self.report, self.includes + 1).merged(&documents)
     }
-}
-
-fn extended_file(file: &Node) -> Result<Node> {
-    let path = resolve_path(file)?;
-    Ok(parse(&path, &text(&path, &file.location)?, &dir_of(&path)?)?
-        .into_iter()
-        .next()
-        .unwrap_or_default())
 }
 
 /// Parses a single path or a list of paths.

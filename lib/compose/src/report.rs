@@ -2,6 +2,11 @@
 
 use crate::node::{Diagnostic, Node, Result};
 
+/// Maximum number of errors, and of warnings. Further ones are dropped.
+const DIAGNOSTICS_MAX: usize = 1000;
+/// Maximum length of a diagnostic, which may quote a value.
+const TEXT_CHARS_MAX: usize = 600;
+
 /// The errors and warnings collected so far while reading and converting Compose files.
 #[derive(Default)]
 pub(crate) struct Diagnostics {
@@ -12,19 +17,24 @@ pub(crate) struct Diagnostics {
 impl Diagnostics {
     /// Returns the value of `result`, or records its error and returns `None`.
     pub(crate) fn keep<T>(&mut self, result: Result<T>) -> Option<T> {
-        result.map_err(|problem| self.errors.push(problem)).ok()
+        result.map_err(|problem| add(&mut self.errors, problem)).ok()
     }
 
     pub(crate) fn error(&mut self, node: &Node, text: impl Into<String>) {
-        self.errors.push(node.diagnostic(text));
+        add(&mut self.errors, node.diagnostic(text));
     }
 
     pub(crate) fn warn(&mut self, node: &Node, text: impl Into<String>) {
-        self.warnings.push(node.diagnostic(text));
+        add(&mut self.warnings, node.diagnostic(text));
     }
 
     pub(crate) fn is_ok(&self) -> bool {
         self.errors.is_empty()
+    }
+
+    /// Whether further errors would be dropped.
+    pub(crate) fn is_full(&self) -> bool {
+        self.errors.len() == DIAGNOSTICS_MAX
     }
 
     /// Returns the errors and the warnings, sorted by location in the Compose files. Duplicates,
@@ -38,5 +48,12 @@ impl Diagnostics {
             diagnostics.dedup_by_key(|diagnostic| key(diagnostic));
         }
         (self.errors, self.warnings)
+    }
+}
+
+fn add(diagnostics: &mut Vec<Diagnostic>, Diagnostic { location, text }: Diagnostic) {
+    if diagnostics.len() < DIAGNOSTICS_MAX {
+        diagnostics
+            .push(Diagnostic { location, text: text.chars().take(TEXT_CHARS_MAX).collect() });
     }
 }

@@ -6,11 +6,28 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-use dray_compose::{ComposeOptions, Manifest, Project, convert, is_compose};
+use dray_compose::{
+    Attachment, Bundle, ComposeOptions, Diagnostic, Manifest, Project, convert, is_compose,
+};
 use serde_json::{Value, json};
 
-/// Converts `texts` as project `p`, in a temporary directory with fixture files.
+/// Converts `texts`, and checks that their bundle gives the same manifests once the files are gone.
 fn project(texts: &[&str]) -> Result<Project, String> {
+    let (project, bundle) = read(texts)?;
+    assert_eq!(manifests(&bundle.convert().unwrap()), manifests(&project), "{texts:?}");
+    Ok(project)
+}
+
+fn manifests(project: &Project) -> Value {
+    json!([project.secrets, project.public_manifests().collect::<Vec<_>>(), project.inactive])
+}
+
+fn lines(problems: Vec<Diagnostic>) -> String {
+    problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+}
+
+/// Converts `texts` as project `p`, in a temporary directory with fixture files.
+fn read(texts: &[&str]) -> Result<(Project, Bundle), String> {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     for (name, bytes, mode) in
@@ -24,10 +41,28 @@ fn project(texts: &[&str]) -> Result<Project, String> {
     symlink("../key", path("linked/b")).unwrap();
     fs::write(path("c.yaml"), texts[0]).unwrap();
     let files: Vec<_> = texts.iter().map(|text| (path("c.yaml"), (*text).to_owned())).collect();
-    let converted =
-        convert(&files, &ComposeOptions { name: Some("p".into()), ..ComposeOptions::default() });
-    converted
-        .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+    let environment =
+        [("USED", "1"), ("UNUSED", "2")].map(|(name, value)| (name.into(), value.into()));
+    let options = ComposeOptions {
+        name: Some("p".into()),
+        environment: environment.into(),
+        ..ComposeOptions::default()
+    };
+    convert(&files, &options).map_err(lines)
+}
+
+/// Converts a Compose file in `/` that has only the given attachments.
+fn bundled(text: &str, attachments: &[(&str, &str)]) -> Result<Project, String> {
+    let attach = |(path, text): &(&str, &str)| {
+        (path.into(), Attachment::File { content: (*text).into(), permissions: Default::default() })
+    };
+    let bundle = Bundle {
+        files: vec![("c.yaml".into(), text.into())],
+        options: ComposeOptions { name: Some("p".into()), ..ComposeOptions::default() },
+        directory: "/".into(),
+        attachments: attachments.iter().map(attach).collect(),
+    };
+    bundle.convert().map_err(lines)
 }
 
 /// Returns a Compose file with one service, `a`, and `keys` inserted at line 4.
@@ -259,4 +294,99 @@ fn alias_expansion_is_bounded() {
     assert!(
         project(&[&format!("x-a: &a0 a\n{}", levels.concat())]).unwrap_err().contains("too large")
     );
+}
+
+#[test]
+fn bundle_has_only_what_is_used() {
+    let inactive = "b: {image: i, profiles: [x], volumes: ['./key:/k', './linked:/l']}";
+    let text = service(&format!("user: $USED\n    volumes: ['./conf:/c']\n  {inactive}"));
+    project(&[&text]).unwrap();
+
+    let (_, bundle) = read(&[&text]).unwrap();
+    assert_eq!(Vec::from_iter(bundle.options.environment.keys()), ["USED"]);
+
+    let mut sent = Vec::new();
+    for (path, attachment) in &bundle.attachments {
+        if matches!(attachment, Attachment::File { content, .. } if !content.is_empty()) {
+            sent.push(path);
+        }
+    }
+    assert!(sent.len() == 1 && sent[0].ends_with("conf/a"), "{sent:?}");
+}
+
+#[test]
+fn bundle_sees_nothing_of_this_machine() {
+    for (keys, wanted) in [
+        ("env_file: /etc/passwd", "no such attachment"),
+        ("secrets: [s]\nsecrets: {s: {file: /etc/passwd}}", "no such attachment"),
+        ("extends: {file: /etc/passwd, service: root}", "no such attachment"),
+        ("\ninclude: [/etc/passwd]", "no such attachment"),
+        ("user: $PATH", "variable PATH is not set"),
+        ("secrets: [s]\nsecrets: {s: {environment: PATH}}", "variable PATH is not set"),
+    ] {
+        let error = bundled(&service(keys), &[]).unwrap_err();
+        assert!(error.contains(wanted), "{keys}: {error}");
+    }
+
+    let mounting = bundled(&service("volumes: ['./etc:/e']"), &[]).unwrap();
+    assert!(mounting.configs.is_empty() && mounting.secrets.is_empty());
+}
+
+#[test]
+fn bundle_resolves_its_attachments() {
+    let attachments = [
+        (".env", "TAG=1"),
+        ("sub/.env", "TAG=2\nWHO=me"),
+        ("sub/c.yaml", "services: {b: {extends: {file: ../base.yaml, service: base}}}"),
+        ("base.yaml", "services: {base: {image: 'i:$TAG', user: $WHO}}"),
+    ];
+    let project = bundled("include: [sub/c.yaml]", &attachments).unwrap();
+
+    let container = &spec(&project)["template"]["containers"][0];
+    assert_eq!((&container["image"], &container["user"]), (&json!("i:1"), &json!("me")));
+}
+
+#[test]
+fn small_files_with_huge_effects_are_refused() {
+    let many = |count: usize, item: &dyn Fn(usize) -> String| {
+        (0..count).map(item).collect::<Vec<_>>().join(", ")
+    };
+    let services = |count, keys: &dyn Fn(usize) -> String| {
+        let all = many(count, &|n| format!("s{n}: {{image: i, {}}}", keys(n)));
+        format!("services: {{{all}}}")
+    };
+
+    let doubling: String = (0..20).map(|n| format!("V{}=$V{n}$V{n}\n", n + 1)).collect();
+    let mut attachments = vec![
+        (".env".to_owned(), format!("V0=x\n{doubling}")),
+        ("large".to_owned(), format!("#{}", "x".repeat(1 << 20))),
+        ("30.yaml".to_owned(), "{}".to_owned()),
+    ];
+    for n in 0..30 {
+        attachments.push((format!("{n}.yaml"), format!("include: [{0}.yaml, {0}.yaml]", n + 1)));
+    }
+    let attachments: Vec<_> = attachments.iter().map(|(path, text)| (&**path, &**text)).collect();
+
+    let wide = format!("command: [{}]", many(1000, &|_| "x".into()));
+    let extending = |n| if n == 0 { wide.clone() } else { "extends: s0".into() };
+    let inheriting = |n: usize| match n {
+        0 => "volumes: [/v]".into(),
+        _ => format!("volumes_from: [s{0}, s{0}]", n - 1),
+    };
+
+    for (text, wanted) in [
+        ("include: [0.yaml]".into(), "too large"),
+        (services(100, &|_| "user: $V20".into()), "too large"),
+        (services(100, &|_| "env_file: large".into()), "too large"),
+        (services(200, &extending), "too large"),
+        (services(40, &inheriting), "more than 4096 mounts"),
+        (services(257, &|_| "tty: true".into()), "more than 256 entries"),
+        (service("ports: [1-1024, 2001-3024]"), "more than 1024 ports"),
+        (service(&format!("command: {}", "x ".repeat(5000))), "more than 4096 words"),
+        (service(&format!("dns: [{}]", many(1025, &|_| "x".into()))), "more than 1024 entries"),
+        (service("hostname: $V20"), "exceed 512 KiB"),
+    ] {
+        let error = bundled(&text, &attachments).unwrap_err();
+        assert!(error.contains(wanted), "{wanted}: {error}");
+    }
 }

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use super::build_context::build_context;
 use super::{Context, Service, copy_fields, is_external, sanitize_name, units};
+use crate::inputs::Inputs;
+use crate::limits::ITEMS_MAX;
 use crate::node::{Node, Result, resolve_path};
 use crate::read::merge;
 use crate::short_syntax::VOLUME_RESERVE;
@@ -64,9 +66,9 @@ impl Mount<'_> {
 }
 
 /// Parses a Compose service's own `volumes`, excluding `volumes_from`.
-pub(super) fn parse(service: &Node) -> Result<Vec<Mount<'_>>> {
+pub(super) fn parse<'a>(inputs: &Inputs<'_>, service: &'a Node) -> Result<Vec<Mount<'a>>> {
     let mount = |node| {
-        let source = source(node, service)?;
+        let source = source(inputs, node, service)?;
         Ok(Mount {
             node,
             target: node.required("target")?.text()?,
@@ -95,23 +97,26 @@ pub(super) fn inherited<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Resul
         found.extend(
             free.map(|mount| Mount { read_only: mount.read_only || mode == "ro", ..mount.clone() }),
         );
+        if found.len() > ITEMS_MAX {
+            return Err(from.diagnostic(format!("the service has more than {ITEMS_MAX} mounts")));
+        }
     }
 
     Ok(found)
 }
 
-fn source<'a>(mount: &'a Node, service: &Node) -> Result<MountSource<'a>> {
+fn source<'a>(inputs: &Inputs<'_>, mount: &'a Node, service: &Node) -> Result<MountSource<'a>> {
     let kind = mount.required("type")?;
     match (kind.text()?, mount.text_at("source")?) {
         ("tmpfs", _) => Ok(MountSource::Tmpfs),
         ("volume", None | Some("")) => Ok(MountSource::Anonymous),
         ("volume", Some(name)) => Ok(MountSource::Named(name)),
-        ("bind", _) => bind_source(mount.required("source")?, service),
+        ("bind", _) => bind_source(inputs, mount.required("source")?, service),
         _ => Err(kind.diagnostic("not supported: the mount type must be volume, bind or tmpfs")),
     }
 }
 
-fn bind_source(source: &Node, service: &Node) -> Result<MountSource<'static>> {
+fn bind_source(inputs: &Inputs<'_>, source: &Node, service: &Node) -> Result<MountSource<'static>> {
     let path = resolve_path(source)?;
     let project = &source.location.file.dir;
     let is_in_project = path.starts_with(project) && project.parent().is_some();
@@ -122,7 +127,7 @@ fn bind_source(source: &Node, service: &Node) -> Result<MountSource<'static>> {
         .is_some_and(|build| build_context(build).is_ok_and(|context| context == path))
     {
         MountSource::BuildContext
-    } else if bind_files::is_empty(&path) {
+    } else if bind_files::is_empty(inputs, &path) {
         MountSource::Empty(path)
     } else {
         MountSource::Files(path)
@@ -168,7 +173,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     // This comes first, because a file that is missing would otherwise pass for a nested volume.
     let (name, definition) = match &mount.source {
         MountSource::Named(name) => (sanitize_name(name), cx.defined("volumes", name, node)?),
-        MountSource::Empty(path) => (directory_name(mount, path)?, node),
+        MountSource::Empty(path) => (directory_name(cx.inputs, mount, path)?, node),
         _ => (
             sanitize_name(&format!(
                 "{}{}",
@@ -217,12 +222,12 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
 
 /// Returns the name of the volume that replaces a bind-mounted directory. The name stays the same
 /// if the Compose project's directory is moved.
-fn directory_name(mount: &Mount<'_>, path: &Path) -> Result<String> {
+fn directory_name(inputs: &Inputs<'_>, mount: &Mount<'_>, path: &Path) -> Result<String> {
     let source = mount.node.required("source")?;
     let names_a_file = |path: &Path| {
         path.extension().is_some_and(|ending| ending != "d") || path.ends_with(".env")
     };
-    if !path.exists() && names_a_file(path) && names_a_file(Path::new(mount.target)) {
+    if !inputs.exists(path) && names_a_file(path) && names_a_file(Path::new(mount.target)) {
         return Err(source.diagnostic(format!(
             "{} not found; create the file or an empty directory",
             source.text()?
@@ -253,7 +258,7 @@ fn host_path(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node)
         );
     }
 
-    if Path::new(path).is_file() {
+    if cx.inputs.is_file(Path::new(path)) {
         return Err(node.diagnostic(
             "not supported: only host directories can be mounted; list the file in `configs` or \
              `secrets` to give the service a copy",

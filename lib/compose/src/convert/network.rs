@@ -6,9 +6,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{Context, Service, ServiceGroup, is_external, sanitize_name};
+use crate::limits::Budget;
 use crate::node::{Node, Result, Value};
 
 const DEFAULT: &str = "default";
+/// The cost of adding an alias, besides its name. Every workload has those of all its peers.
+const ALIAS_BYTES: usize = 64;
 
 pub(super) fn connect(
     cx: &mut Context<'_>,
@@ -37,7 +40,8 @@ pub(super) fn connect(
         }
     }
 
-    let peers = add_peer_aliases(&own.iter().map(|(name, _)| *name).collect(), groups, spec)?;
+    let names = own.iter().map(|(name, _)| *name).collect();
+    let peers = add_peer_aliases(&names, groups, spec, &cx.inputs.budget)?;
     if !is_open {
         spec.set("allowFrom", spec.with_texts(peers));
     }
@@ -86,6 +90,7 @@ fn add_peer_aliases<'g>(
     own: &BTreeSet<&str>,
     groups: &'g [ServiceGroup<'_>],
     spec: &mut Node,
+    budget: &Budget,
 ) -> Result<BTreeSet<&'g str>> {
     let mut peers = Vec::new();
     for (group, service) in
@@ -101,8 +106,11 @@ fn add_peer_aliases<'g>(
         let names =
             ["container_name", "hostname"].into_iter().filter_map(|key| service.node.find(key));
         for alias in names.chain(joined.items_at("aliases")?) {
+            budget.spend(ALIAS_BYTES + alias.text()?.len())?;
             add_host(spec, alias.text()?, alias.with_text(*workload));
         }
+
+        budget.spend(ALIAS_BYTES + service.name.len())?;
         add_host(spec, service.name, service.node.with_text(*workload));
     }
 

@@ -7,8 +7,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::{Context, Service, copy_fields, document, is_external, sanitize_name, units};
 use crate::Manifest;
+use crate::limits::ITEMS_MAX;
 use crate::node::{Node, Result, choice, resolve_path};
-use crate::read::{self, dotenv};
+use crate::read::dotenv;
 
 /// Maximum size of a Secret or Config.
 pub(super) const OBJECT_BYTES_MAX: usize = 512 << 10;
@@ -38,7 +39,7 @@ impl Context<'_> {
     /// Warns if a file that will be uploaded to the cluster is outside the project directory.
     pub(super) fn warn_if_outside_project(&mut self, path: &std::path::Path, origin: &Node) {
         if let Some(real) =
-            path.canonicalize().ok().filter(|real| !real.starts_with(&self.merged.dir))
+            self.inputs.source.real_path(path).filter(|real| !real.starts_with(&self.merged.dir))
         {
             self.report.warn(
                 origin,
@@ -151,14 +152,14 @@ fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -
     let bytes = match ["file", "environment", "content"].map(|key| definition.find(key)) {
         [Some(file), None, None] => {
             cx.warn_if_outside_project(&resolve_path(file)?, file);
-            read::bytes(&resolve_path(file)?, OBJECT_BYTES_MAX, &file.location)?
+            cx.inputs.bytes(&resolve_path(file)?, OBJECT_BYTES_MAX, &file.location)?
         }
         [None, Some(variable), None] => {
             let unset = variable.diagnostic(format!(
                 "variable {} is not set; set it in the environment or in .env",
                 variable.text()?
             ));
-            cx.merged.variables.get(variable.text()?).ok_or(unset)?.clone().into()
+            cx.merged.variables.get(variable.text()?).ok_or(unset)?.into()
         }
         [None, None, Some(content)] => content.text()?.into(),
         _ => {
@@ -192,23 +193,32 @@ pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut 
 }
 
 fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<String, Node>> {
-    let mut all = BTreeMap::new();
-    let mut known = cx.merged.variables.clone();
+    let inputs = cx.inputs;
+    let mut all = BTreeMap::<String, Node>::new();
     for file in service.node.items_at("env_file")? {
         let path = resolve_path(file.required("path")?)?;
-        if !path.exists() && !file.find("required").map_or(Ok(true), Node::flag)? {
+        if !inputs.exists(&path) && !file.find("required").map_or(Ok(true), Node::flag)? {
             continue;
         }
 
         cx.warn_if_outside_project(&path, file);
-        let text = read::text(&path, &file.location)?;
+        let text = inputs.text(&path, &file.location)?;
         let is_raw =
             file.find("format").map_or(Ok(false), |format| choice(format, &[("raw", true)]))?;
-        let found =
-            if is_raw { dotenv::parse_raw(&text) } else { dotenv::parse(&path, &text, &known)? };
-        all.extend(found.iter().map(|(name, value)| (name.clone(), file.with_text(value))));
+        let known = |name: &str| {
+            let earlier = || Some(all.get(name)?.text().ok()?.to_owned());
+            cx.merged.variables.get(name).or_else(|| inputs.budget.variable(earlier))
+        };
+        let found = if is_raw {
+            dotenv::parse_raw(&text, &inputs.budget)?
+        } else {
+            dotenv::parse(&inputs.location(&path), &text, &known, &inputs.budget)?
+        };
 
-        known.extend(found.into_iter().filter(|(name, _)| !cx.merged.variables.contains_key(name)));
+        if all.len() + found.len() > ITEMS_MAX {
+            return Err(file.diagnostic(format!("the service has more than {ITEMS_MAX} variables")));
+        }
+        all.extend(found.into_iter().map(|(name, value)| (name, file.with_text(value))));
     }
 
     Ok(all)

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::{Context, Service, ServiceGroup, sanitize_name};
+use crate::limits::ENTRIES_MAX;
 use crate::node::{Node, Result, choice};
 use crate::report::Diagnostics;
 
@@ -18,6 +19,11 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
     for written in service.node.items_at("ports")? {
         let found = convert_entry(written, cx.report);
         ports.extend(cx.report.keep(found).unwrap_or_default());
+        if ports.len() > ENTRIES_MAX {
+            return Err(
+                written.diagnostic(format!("the service has more than {ENTRIES_MAX} ports"))
+            );
+        }
     }
 
     // If two entries have the same port, keep the one that publishes it.
@@ -77,15 +83,15 @@ fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> 
 
     let protocol = written.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
     let is_udp = choice(&written.with_text(protocol), &[("tcp", false), ("udp", true)])?;
-    let name = written.text_at("name")?;
+    let name = written.text_at("name")?.map(sanitize_name);
     let ports = targets.map(|target| {
         let mut port = written.with_keys(&[]);
         port.set("port", written.with_plain(target));
         if is_udp {
             port.set("protocol", written.with_text("udp"));
         }
-        if let Some(name) = name {
-            port.set("name", written.with_text(sanitize_name(name)));
+        if let Some(name) = &name {
+            port.set("name", written.with_text(name));
         }
         if let Some(publish) = published.as_mut().and_then(Iterator::next) {
             port.set("publish", written.with_plain(publish));

@@ -4,6 +4,7 @@
 use super::mounts::{self, Mount};
 use super::{Context, keys};
 use crate::DependencyCondition;
+use crate::limits::ITEMS_MAX;
 use crate::node::{Node, Result, choice, suggestion};
 
 pub(super) struct Service<'a> {
@@ -47,7 +48,9 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
 
     for service in services.iter().filter(|service| service.is_active) {
         for dependency in &service.dependencies {
-            cx.report.keep(check_dependency(dependency, &services));
+            if !cx.report.is_full() {
+                cx.report.keep(check_dependency(dependency, &services));
+            }
         }
     }
 
@@ -63,6 +66,10 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
         let borrowed = mounts::inherited(&services[at], &services)?;
         services[at].runs_to_completion = ends;
         services[at].mounts.extend(borrowed);
+
+        if services.iter().map(|service| service.mounts.len()).sum::<usize>() > ITEMS_MAX {
+            return Err(root.diagnostic(format!("the services have more than {ITEMS_MAX} mounts")));
+        }
     }
 
     Ok(services)
@@ -137,7 +144,7 @@ fn read<'a>(cx: &mut Context<'a>, name: &'a str, node: &'a Node) -> Result<Servi
         is_active,
         runs_to_completion: false,
         dependencies: dependencies(node)?,
-        mounts: mounts::parse(node)?,
+        mounts: mounts::parse(cx.inputs, node)?,
     })
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::limits::ITEMS_MAX;
 use crate::node::{Node, Result, Value};
 use crate::short_syntax::{parse_size, scaled};
 
@@ -88,7 +89,15 @@ pub(super) fn command_args(node: &Node) -> Result<Vec<String>> {
     };
     // shlex treats # as a comment but Docker doesn't, so mask it with NUL, which no command can
     // contain.
-    let words = shlex::split(&line.replace('#', "\0"))
-        .ok_or_else(|| node.diagnostic("the command has an unterminated quote"))?;
+    let masked = line.replace('#', "\0");
+    let mut lexer = shlex::Shlex::new(&masked);
+    let words: Vec<String> = lexer.by_ref().take(ITEMS_MAX + 1).collect();
+    if lexer.had_error {
+        return Err(node.diagnostic("the command has an unterminated quote"));
+    }
+    if words.len() > ITEMS_MAX {
+        return Err(node.diagnostic(format!("the command has more than {ITEMS_MAX} words")));
+    }
+
     Ok(words.iter().map(|word| word.replace('\0', "#")).collect())
 }

@@ -1,30 +1,32 @@
 //! Parses env files (Compose specification, "Env_file format"). Error messages never include any
 //! part of a value.
 
-use std::path::Path;
-
-use super::variables::expand;
+use super::variables::{Lookup, expand};
 use crate::Variables;
+use crate::limits::{Budget, VALUE_BYTES};
 use crate::node::{Result, SourceLocation};
 
 /// Parses an env file. Values may reference `outer` variables and variables from earlier lines.
-pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variables> {
+pub(crate) fn parse(
+    file: &SourceLocation,
+    text: &str,
+    outer: Lookup<'_>,
+    budget: &Budget,
+) -> Result<Variables> {
     let text = text.replace("\r\n", "\n");
     let mut found = Variables::new();
-    let mut known = outer.clone();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let before = &text[..text.len() - rest.len()];
-        let location = || SourceLocation {
-            line: before.matches('\n').count() + 1,
-            column: 1,
-            ..SourceLocation::of(path)
-        };
+        let location =
+            || SourceLocation { line: before.matches('\n').count() + 1, column: 1, ..file.clone() };
+        let known =
+            |name: &str| outer(name).or_else(|| budget.variable(|| found.get(name).cloned()));
 
         if let Some((name, value)) =
             statement(&mut rest, &known).map_err(|problem| location().diagnostic(problem))?
         {
-            known.entry(name.clone()).insert_entry(outer.get(&name).unwrap_or(&value).clone());
+            budget.spend(VALUE_BYTES)?;
             found.insert(name, value);
         }
 
@@ -35,19 +37,22 @@ pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variab
 }
 
 /// Parses an env file with `format: raw`, in which quotes and dollar signs are literal.
-pub(crate) fn parse_raw(text: &str) -> Variables {
+pub(crate) fn parse_raw(text: &str, budget: &Budget) -> Result<Variables> {
     let lines = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
-    lines
-        .filter_map(|line| line.split_once('='))
-        .map(|(name, value)| (name.into(), value.into()))
-        .collect()
+    let mut found = Variables::new();
+    for (name, value) in lines.filter_map(|line| line.split_once('=')) {
+        budget.spend(VALUE_BYTES)?;
+        found.insert(name.into(), value.into());
+    }
+
+    Ok(found)
 }
 
 /// Consumes one comment or variable definition from the start of `rest`, the unparsed part of an
 /// env file.
 fn statement(
     rest: &mut &str,
-    known: &Variables,
+    known: Lookup<'_>,
 ) -> std::result::Result<Option<(String, String)>, String> {
     if rest.starts_with('#') {
         take_until(rest, &['\n']);
@@ -60,7 +65,7 @@ fn statement(
     }
 
     let Some(after) = rest.strip_prefix(['=', ':']) else {
-        return Ok(known.get(name).map(|value| (name.into(), value.clone())));
+        return Ok(known(name).map(|value| (name.into(), value)));
     };
 
     *rest = after.trim_start_matches([' ', '\t']);
@@ -120,6 +125,7 @@ mod tests {
 
     #[test]
     fn parses_every_syntax() {
+        let file = SourceLocation::of(".env".into());
         let outer = Variables::from([("OUTER".into(), "o".into())]);
         for (text, wanted) in [
             ("# A=1\n\nexport A = b c # d\r\n", "b c"),
@@ -131,7 +137,7 @@ mod tests {
             ("\nA=\"b", ".env:2: the value of A has no closing quote"),
             ("A=1\nhunter 2", ".env:2: expected NAME=value"),
         ] {
-            let found = parse(Path::new(".env"), text, &outer);
+            let found = parse(&file, text, &|name| outer.get(name).cloned(), &Budget::default());
             assert_eq!(
                 found.map_or_else(|problem| problem.to_string(), |found| found["A"].clone()),
                 wanted

@@ -1,16 +1,19 @@
 //! Interpolates `$NAME` and `${NAME:-default}` (Compose specification, "Interpolation").
 
-use crate::Variables;
+use crate::inputs::{Scope, TEXT_BYTES_MAX};
 use crate::node::{Node, Value};
 use crate::report::Diagnostics;
 
 /// Maximum nesting depth of braces in a `${...}` variable interpolation.
 const NESTING_MAX: usize = 32;
 
+/// Returns the value of a variable, if it is set.
+pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
 /// Interpolates `${NAME}` variables in all values of a YAML tree. Keys are left unchanged.
-pub(super) fn interpolate(node: &mut Node, variables: &Variables, report: &mut Diagnostics) {
+pub(super) fn interpolate(node: &mut Node, variables: &Scope<'_>, report: &mut Diagnostics) {
     if let Value::Text(text) | Value::Plain(text) = &mut node.value {
-        match expand(text, variables) {
+        match expand(text, &|name| variables.get(name)) {
             Ok(expanded) => *text = expanded,
             Err(problem) => report.error(node, problem),
         }
@@ -23,7 +26,7 @@ pub(super) fn interpolate(node: &mut Node, variables: &Variables, report: &mut D
 
 /// Interpolates variables in a string. Unlike in Docker, an unset variable without a default is an
 /// error.
-pub(super) fn expand(mut text: &str, variables: &Variables) -> Result<String, String> {
+pub(super) fn expand(mut text: &str, variables: Lookup<'_>) -> Result<String, String> {
     let mut expanded = String::new();
     while let Some((before, after)) = text.split_once('$') {
         let (value, rest) = match (after.strip_prefix('{'), split_name(after)) {
@@ -37,7 +40,7 @@ pub(super) fn expand(mut text: &str, variables: &Variables) -> Result<String, St
         };
         expanded.extend([before, &value]);
 
-        if expanded.len() > super::TEXT_BYTES_MAX {
+        if expanded.len() > TEXT_BYTES_MAX {
             return Err("value is too long after variable interpolation".into());
         }
 
@@ -67,21 +70,21 @@ fn closing_brace(text: &str) -> Option<usize> {
 }
 
 /// Evaluates the expression between `${` and `}`.
-fn braced(inside: &str, variables: &Variables) -> Result<String, String> {
+fn braced(inside: &str, variables: Lookup<'_>) -> Result<String, String> {
     const FORMS: &str = "invalid interpolation; use ${NAME}, ${NAME:-default}, ${NAME:?message}, \
                          ${NAME:+text}, or $$ for a dollar sign";
 
     let (name, rest) = split_name(inside);
     // The operators with a colon treat an empty value as unset.
-    let value = variables.get(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
+    let value = variables(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
     match (rest.strip_prefix(':').unwrap_or(rest).split_at_checked(1), value) {
         _ if name.is_empty() => Err(FORMS.into()),
-        (None, Some(value)) if rest.is_empty() => Ok(value.clone()),
+        (None, Some(value)) if rest.is_empty() => Ok(value),
         (None, None) if rest.is_empty() => Err(format!(
             "variable {name} is not set; set it in the environment or in .env, use ${{{name}:-}} \
              if it may be empty, or use $$ for a literal dollar sign"
         )),
-        (Some(("-" | "?", _)), Some(value)) => Ok(value.clone()),
+        (Some(("-" | "?", _)), Some(value)) => Ok(value),
         (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => expand(text, variables),
         (Some(("+", _)), None) => Ok(String::new()),
         (Some(("?", text)), None) => Err(format!(
@@ -95,6 +98,7 @@ fn braced(inside: &str, variables: &Variables) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Variables;
 
     #[test]
     fn expands_every_syntax() {
@@ -115,7 +119,8 @@ mod tests {
             ("${Aü}", None),
             ("${A/a/b}", None),
         ] {
-            assert_eq!(expand(text, &variables).ok().as_deref(), wanted, "{text}");
+            let expanded = expand(text, &|name| variables.get(name).cloned());
+            assert_eq!(expanded.ok().as_deref(), wanted, "{text}");
         }
     }
 }

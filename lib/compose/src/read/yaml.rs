@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dray_yaml::{MergeMode, Position, Positions};
 
+use crate::limits::{Budget, DOCUMENT_BYTES, VALUE_BYTES, check_shape};
 use crate::node::{ComposeFile, Node, Result, SourceLocation, Value};
 
 /// Maximum length of a value's path. A key may be megabytes long, and is repeated in every path
@@ -15,15 +16,30 @@ type ParsedNode = dray_yaml::Node<Positions>;
 type ParsedValue = dray_yaml::Value<Positions>;
 
 /// Parses a file into its non-empty YAML documents.
-pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>> {
-    let documents = dray_yaml::parse(text)
+pub(super) fn documents(file: &Arc<ComposeFile>, text: &str, budget: &Budget) -> Result<Vec<Node>> {
+    let parsed = dray_yaml::parse(text)
         .map_err(|error| location(file, error.location, "").diagnostic(error.text))?;
-    documents.into_iter().map(|document| locate(document, file, "")).collect()
+    budget.spend(DOCUMENT_BYTES * parsed.len().max(1))?;
+
+    let mut documents = Vec::new();
+    for document in parsed {
+        let document = locate(document, file, "", budget)?;
+        check_shape(&document)?;
+        documents.push(document);
+    }
+
+    Ok(documents)
 }
 
 /// Locates the value at the path `field`, and all values within it.
-fn locate(parsed: ParsedNode, file: &Arc<ComposeFile>, field: &str) -> Result<Node> {
+fn locate(
+    parsed: ParsedNode,
+    file: &Arc<ComposeFile>,
+    field: &str,
+    budget: &Budget,
+) -> Result<Node> {
     let location = location(file, parsed.location.key, field);
+    budget.spend(VALUE_BYTES + field.len() + parsed.text().map_or(0, str::len))?;
     if parsed.merging == MergeMode::Unknown {
         return Err(location.diagnostic(
             "unknown YAML tag; use !reset or !override, or quote a string that starts with !",
@@ -34,26 +50,33 @@ fn locate(parsed: ParsedNode, file: &Arc<ComposeFile>, field: &str) -> Result<No
         ParsedValue::Missing | ParsedValue::Null => Value::Null,
         ParsedValue::Text(text) => Value::Text(text),
         ParsedValue::Plain(text) => Value::Plain(text),
-        ParsedValue::List(items) => Value::List(locate_items(items, &location)?),
-        ParsedValue::Map(entries) => Value::Map(locate_entries(entries, &location)?),
+        ParsedValue::List(items) => Value::List(locate_items(items, &location, budget)?),
+        ParsedValue::Map(entries) => Value::Map(locate_entries(entries, &location, budget)?),
     };
 
     Ok(Node { value, location, merging: parsed.merging })
 }
 
-fn locate_items(items: Vec<ParsedNode>, list: &SourceLocation) -> Result<Vec<Node>> {
+fn locate_items(
+    items: Vec<ParsedNode>,
+    list: &SourceLocation,
+    budget: &Budget,
+) -> Result<Vec<Node>> {
     let items = items.into_iter().enumerate();
-    items.map(|(i, item)| locate(item, &list.file, &format!("{}[{i}]", list.field))).collect()
+    items
+        .map(|(i, item)| locate(item, &list.file, &format!("{}[{i}]", list.field), budget))
+        .collect()
 }
 
 fn locate_entries(
     entries: Vec<(String, ParsedNode)>,
     map: &SourceLocation,
+    budget: &Budget,
 ) -> Result<Vec<(String, Node)>> {
     let mut located = Vec::new();
     let mut lines = BTreeMap::new();
     for (key, value) in entries {
-        let node = locate(value, &map.file, &format!("{}.{key}", map.field))?;
+        let node = locate(value, &map.file, &format!("{}.{key}", map.field), budget)?;
         if let Some(first) = lines.insert(key.clone(), node.location.line) {
             let problem = format!("duplicate key {key:?}, first defined on line {first}");
             return Err(node.diagnostic(problem));

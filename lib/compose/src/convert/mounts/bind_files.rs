@@ -1,31 +1,22 @@
 //! Converts a Compose bind mount of files in the project directory into a Config, or into a Secret
 //! if any file is `.env` or not world-readable.
 
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::io;
+use std::path::Path;
 
 use super::Mount;
 use crate::convert::objects::{DataKind, OBJECT_BYTES_MAX, key_for};
 use crate::convert::{Context, Service, sanitize_name};
-use crate::node::{Node, Result, display_path, normalize_path};
-use crate::read;
-
-/// Maximum number of files copied into a Config or Secret to replace one Compose bind mount.
-const FILES_MAX: usize = 64;
-/// Git metadata and placeholder files, which are skipped when a bind mount's files are copied to
-/// the cluster.
-const IGNORED_FILES: [&str; 4] = [".git", ".gitkeep", ".gitignore", ".keep"];
-
-struct SourceFile {
-    path: PathBuf,
-    mode: u32,
-    size_bytes: u64,
-}
+use crate::inputs::Inputs;
+use crate::node::{Node, Result, normalize_path};
+use crate::source::{FILES_MAX, ListedFile};
 
 /// Whether a path doesn't exist or is a directory without files.
-pub(super) fn is_empty(path: &Path) -> bool {
-    matches!(path.try_exists(), Ok(false)) || list(path).is_ok_and(|files| files.is_empty())
+pub(super) fn is_empty(inputs: &Inputs<'_>, path: &Path) -> bool {
+    match inputs.source.list(path) {
+        Ok(files) => files.is_empty(),
+        Err(cause) => cause.kind() == io::ErrorKind::NotFound,
+    }
 }
 
 /// Copies the bind-mounted files at `source` into a Config or Secret, and returns the entries of
@@ -37,19 +28,19 @@ pub(super) fn convert(
     source: &Path,
 ) -> Result<Vec<Node>> {
     let node = mount.node;
-    let found = small_files(source, node)?;
+    let found = small_files(cx.inputs, source, node)?;
     cx.warn_if_outside_project(source, node);
 
-    let is_private = |file: &SourceFile| file.mode & 0o004 == 0 || file.path.ends_with(".env");
+    let is_private = |file: &ListedFile| file.permissions.is_private || file.path.ends_with(".env");
     let kind = if found.iter().any(is_private) { DataKind::Secret } else { DataKind::Config };
     let name = sanitize_name(&format!("{}{}", service.name, mount.target));
     let inner: Vec<_> = service.mounts.iter().filter(|other| other.is_nested_in(mount)).collect();
-    let entry = |path: &str, from: &str, file: &SourceFile| {
-        node.with_keys(&[("path", path), (kind.field(), from), ("mode", file.mode())])
+    let entry = |path: &str, from: &str, file: &ListedFile| {
+        node.with_keys(&[("path", path), (kind.field(), from), ("mode", mode(file))])
     };
 
     let mut entries = Vec::new();
-    let mut is_flat = source.is_dir() && inner.is_empty();
+    let mut is_flat = !cx.inputs.is_file(source) && inner.is_empty();
     for file in &found {
         let below = file.path.strip_prefix(source).unwrap_or(&file.path).to_string_lossy();
         let target = normalize_path(&Path::new(mount.target).join(&*below));
@@ -58,11 +49,11 @@ pub(super) fn convert(
         }
 
         let key = key_for(if below.is_empty() { "file" } else { &below });
-        is_flat &= key == below && file.mode() == found[0].mode();
+        is_flat &= key == below && mode(file) == mode(&found[0]);
         let from = cx.store(
             (kind, &name),
             &key,
-            read::bytes(&file.path, OBJECT_BYTES_MAX, &node.location)?,
+            cx.inputs.bytes(&file.path, OBJECT_BYTES_MAX, &node.location)?,
             node,
         )?;
         entries.push(entry(&target.to_string_lossy(), &from, file));
@@ -83,17 +74,15 @@ pub(super) fn convert(
         .map_or(entries, |first| vec![entry(mount.target, &name, first)]))
 }
 
-impl SourceFile {
-    /// Returns the permission bits that this file gets in the container. It is world-readable there
-    /// because its owner on the host is meaningless in the container.
-    fn mode(&self) -> &'static str {
-        if self.mode & 0o100 == 0 { "0444" } else { "0555" }
-    }
+/// Returns the permission bits that a file gets in the container. It is world-readable there
+/// because its owner on the host is meaningless in the container.
+fn mode(file: &ListedFile) -> &'static str {
+    if file.permissions.is_executable { "0555" } else { "0444" }
 }
 
-fn small_files(source: &Path, node: &Node) -> Result<Vec<SourceFile>> {
-    let found = list(source).map_err(|cause| {
-        node.diagnostic(format!("failed to copy {}: {cause}", display_path(source)))
+fn small_files(inputs: &Inputs<'_>, source: &Path, node: &Node) -> Result<Vec<ListedFile>> {
+    let found = inputs.source.list(source).map_err(|cause| {
+        node.diagnostic(format!("failed to copy {}: {cause}", inputs.display(source)))
     })?;
     if found.len() > FILES_MAX
         || found.iter().map(|file| file.size_bytes).sum::<u64>() > OBJECT_BYTES_MAX as u64
@@ -102,43 +91,10 @@ fn small_files(source: &Path, node: &Node) -> Result<Vec<SourceFile>> {
             "not supported: {} exceeds the limit of {FILES_MAX} files or {} KiB for copying to \
              the cluster; add it to the image, or use a named volume and populate it with \
              `clusterctl cp`",
-            display_path(source),
+            inputs.display(source),
             OBJECT_BYTES_MAX >> 10
         )));
     }
 
-    Ok(found)
-}
-
-/// Lists the files under a path, sorted by name. Stops once more than `FILES_MAX` are found.
-fn list(source: &Path) -> io::Result<Vec<SourceFile>> {
-    let mut found = Vec::new();
-    let mut left = vec![source.to_owned()];
-    let real = source.canonicalize()?;
-    while let Some(path) = left.pop().filter(|_| found.len() <= FILES_MAX) {
-        let metadata = fs::metadata(&path)?;
-        // In Docker, a symlink that points outside the mounted directory never exposes a host file.
-        if !path.canonicalize()?.starts_with(&real) || !(metadata.is_file() || metadata.is_dir()) {
-            return Err(io::Error::other(format!(
-                "{} is a special file or a symlink that points outside the mount",
-                display_path(&path)
-            )));
-        } else if metadata.is_file() {
-            found.push(SourceFile {
-                path,
-                mode: metadata.permissions().mode(),
-                size_bytes: metadata.len(),
-            });
-        } else {
-            for entry in fs::read_dir(&path)? {
-                left.extend(
-                    Some(entry?.path())
-                        .filter(|path| !IGNORED_FILES.iter().any(|name| path.ends_with(name))),
-                );
-            }
-        }
-    }
-
-    found.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(found)
 }
