@@ -2,10 +2,9 @@
 //! manifest for the user.
 //!
 //! The schedulers apply all manifests as one change. Only a Compose project is applied in steps,
-//! because its workloads wait for each other; it is validated as a whole first.
+//! because its workloads wait for each other; they validate it as a whole first.
 
 pub(crate) mod project;
-mod project_volumes;
 mod prune;
 pub(crate) mod request;
 
@@ -17,13 +16,13 @@ use dray_compose::Project;
 use dray_model::selector::Selector;
 use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::{ApplyRequest, Change, ObjectResult, PutWorkloadResponse, Workload};
-use project::BuildPolicy;
+use project::{BuildPolicy, DeployOptions, Deployed};
 use prune::PruneScope;
 use request::apply_manifests;
 
 use crate::connection::Connection;
 use crate::deletion::{parse_selector, wait_until_deleted};
-use crate::manifest::{self, ComposeArgs, Manifest, ManifestProblems, Manifests};
+use crate::manifest::{self, ComposeArgs, Manifests};
 use crate::object::{self, Object};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, enum_name, style};
@@ -87,17 +86,17 @@ pub(crate) async fn run(
     connection: &Connection,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let mut manifests = manifest::load(&args.files, &args.compose, connection)?;
+    let manifests = manifest::load(&args.files, &args.compose, connection)?;
     let prune_scope =
         if args.prune { Some(PruneScope::of(&manifests, args.selector.as_ref())?) } else { None };
 
     let client = connection.client()?;
-    project::prepare(&client, &mut manifests, args.build_policy(), out).await?;
+    let options =
+        DeployOptions { build: args.build_policy(), dry_run: args.dry_run, prune: args.prune };
+    let Deployed { results, orphans } =
+        apply(&client, &manifests, options, out, |result, out| report_result(args, result, out))
+            .await?;
 
-    let results = match &manifests.project {
-        Some(project) => apply_project(args, &client, &manifests, project, out).await?,
-        None => apply(args, &client, &manifests.all, ApplyRequest::default(), out).await?,
-    };
     if !args.output.is_human_readable() {
         let mut objects = Vec::new();
         for result in &results {
@@ -114,7 +113,7 @@ pub(crate) async fn run(
     }
 
     if let Some(scope) = &prune_scope {
-        prune(args, scope, &client, out).await?;
+        prune(args, scope, &orphans, &client, out).await?;
     }
 
     if !args.dry_run
@@ -126,9 +125,11 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Prunes workloads, and warns about those of the Compose project's `orphans` that remain.
 async fn prune(
     args: &ApplyOptions,
     scope: &PruneScope,
+    orphans: &[String],
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
@@ -140,6 +141,10 @@ async fn prune(
         } else {
             out.note(line);
         }
+    }
+
+    for name in orphans.iter().filter(|name| !pruned.names.contains(name)) {
+        project::warn_about_orphan(name, out);
     }
 
     if args.wait.is_enabled() && !args.dry_run {
@@ -159,15 +164,14 @@ pub(crate) async fn compare(
 ) -> anyhow::Result<bool> {
     let mut manifests = manifest::load(files, compose, connection)?;
     let client = connection.client()?;
-    project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
 
     // Clear the etags so that a stale manifest can still be diffed.
     for workload in manifests.workloads_mut() {
         workload.metadata_mut().etag.clear();
     }
 
-    let options = ApplyRequest { validate_only: true, ..Default::default() };
-    let mut changes = apply_manifests(&client, &manifests.all, options, out).await?;
+    let options = DeployOptions { build: BuildPolicy::Never, dry_run: true, prune: false };
+    let mut changes = apply(&client, &manifests, options, out, |_, _| Ok(())).await?.results;
     changes.retain(|result| change(result) != Change::Unchanged);
 
     for result in &changes {
@@ -182,94 +186,37 @@ pub(crate) async fn compare(
     Ok(!changes.is_empty())
 }
 
-/// Applies manifests as one change, and prints the results. `options` has the other fields of the
-/// request.
+/// Applies manifests as one change, or with their Compose project. `report` prints each result.
 async fn apply(
-    args: &ApplyOptions,
-    client: &Client,
-    manifests: &[Manifest],
-    options: ApplyRequest,
-    out: &mut Printer,
-) -> anyhow::Result<Vec<Applied>> {
-    let options = ApplyRequest { validate_only: args.dry_run, ..options };
-    let results = apply_manifests(client, manifests, options, out).await?;
-    for result in &results {
-        match result {
-            Applied::Workload(response) => report(args, response, out)?,
-            _ if !args.output.is_human_readable() => {}
-            Applied::Secret(response) => {
-                Stored::from(response.clone()).report(args.dry_run, out)?
-            }
-            Applied::Config(response) => {
-                Stored::from(response.clone()).report(args.dry_run, out)?
-            }
-            Applied::Object(result) => report_object(result, args.dry_run, out)?,
-        }
-    }
-
-    Ok(results)
-}
-
-/// Validates a Compose project and pulls its images. Then stores its namespace, secrets and
-/// configs, and applies each workload once its dependencies are met.
-async fn apply_project(
-    args: &ApplyOptions,
     client: &Client,
     manifests: &Manifests,
-    project: &Project,
+    options: DeployOptions,
     out: &mut Printer,
-) -> anyhow::Result<Vec<Applied>> {
-    let options = || ApplyRequest { project: project.name.clone(), ..Default::default() };
-    let handovers = project_volumes::plan(client, &project.name, manifests, out).await?;
-    if args.dry_run {
-        return apply(args, client, &manifests.all, options(), out).await;
+    report: impl Fn(&Applied, &mut Printer) -> anyhow::Result<()>,
+) -> anyhow::Result<Deployed> {
+    if let Some(project) = &manifests.project {
+        return project::deploy(client, (manifests, project), options, out, report).await;
     }
 
-    apply_manifests(
-        client,
-        &manifests.all,
-        ApplyRequest { validate_only: true, pull: true, ..options() },
-        out,
-    )
-    .await?;
-
-    let (others, workloads) =
-        manifests.all.split_at(manifests.all.len() - manifests.workloads().count());
-    let mut results = Vec::new();
-    if !others.is_empty() {
-        let deferred_workloads = workloads.iter().map(|manifest| manifest.name().into()).collect();
-        results =
-            apply(args, client, others, ApplyRequest { deferred_workloads, ..options() }, out)
-                .await?;
+    let request = ApplyRequest { validate_only: options.dry_run, ..Default::default() };
+    let results = apply_manifests(client, &manifests.all, request, out).await?;
+    for result in &results {
+        report(result, out)?;
     }
 
-    project_volumes::perform(client, &handovers, out).await?;
-    for manifest in workloads {
-        let service = project::service(project, manifest.name());
-        if let Some(service) = service {
-            let applied: Vec<&Workload> = results.iter().filter_map(workload).collect();
-            project::wait_for_dependencies(client, project, service, &applied, out).await?;
-        }
-
-        let applied = apply(args, client, std::slice::from_ref(manifest), options(), out).await;
-        results.extend(applied.map_err(|error| late_error(manifest, error))?);
-        if let (Some(_), Some(Applied::Workload(response))) = (service, results.last_mut()) {
-            project::retry_failed(client, response, out).await?;
-        }
-    }
-
-    Ok(results)
+    Ok(Deployed { results, orphans: Vec::new() })
 }
 
-/// Rewords the error of a workload that was refused after earlier ones were applied.
-/// [`ManifestProblems`] would claim that nothing was changed.
-fn late_error(manifest: &Manifest, error: anyhow::Error) -> anyhow::Error {
-    match error.downcast::<ManifestProblems>() {
-        Ok(problems) => anyhow::Error::msg(
-            problems.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"),
-        ),
-        Err(error) => error.context(format!("workload/{}", manifest.name())),
+fn report_result(args: &ApplyOptions, result: &Applied, out: &mut Printer) -> anyhow::Result<()> {
+    match result {
+        Applied::Workload(response) => report(args, response, out)?,
+        _ if !args.output.is_human_readable() => {}
+        Applied::Secret(response) => Stored::from(response.clone()).report(args.dry_run, out)?,
+        Applied::Config(response) => Stored::from(response.clone()).report(args.dry_run, out)?,
+        Applied::Object(result) => report_object(result, args.dry_run, out)?,
     }
+
+    Ok(())
 }
 
 fn workload(result: &Applied) -> Option<&Workload> {

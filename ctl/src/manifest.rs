@@ -36,9 +36,8 @@ pub(crate) struct Manifests {
     pub(crate) all: Vec<Manifest>,
     /// The Docker Compose project that manifests were generated from, if any.
     pub(crate) project: Option<dray_compose::Project>,
-    /// The project's Namespace. It isn't in `all`, so that it never replaces or deletes an existing
-    /// one.
-    project_namespace: Option<Manifest>,
+    /// The project's files, and what they need from this machine.
+    pub(crate) bundle: dray_compose::Bundle,
 }
 
 /// Reads and validates all manifests and Compose files passed with `-f`, and gives the objects
@@ -78,6 +77,11 @@ impl Manifest {
     /// Returns the object's kind in the singular, such as `workload`.
     pub(crate) fn kind(&self) -> String {
         identify(&self.document.definition).0
+    }
+
+    /// Whether the manifest was generated from a Compose file.
+    pub(crate) fn is_generated(&self) -> bool {
+        self.source.compose_origin.is_some()
     }
 
     pub(crate) fn workload(&self) -> Option<&Workload> {

@@ -1,4 +1,4 @@
-//! Restarts workloads and tasks, for `restart`, `delete task` and Compose jobs that have failed.
+//! Restarts workloads and tasks, for `restart` and `delete task`.
 
 mod tasks;
 

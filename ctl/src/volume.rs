@@ -1,4 +1,4 @@
-//! Attaches and moves volumes, for `volume` and for Compose projects.
+//! Attaches and moves volumes.
 
 use anyhow::{Context, ensure};
 use dray_api::Object as _;

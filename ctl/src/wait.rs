@@ -14,7 +14,7 @@ use dray_client::{CallError, Client, Kind, Selection, Watch, WatchEvent};
 pub(crate) use ingress::wait_for_hosts;
 pub(crate) use restore::wait_until_restored;
 pub(crate) use task::{set_paused, wait_for_tasks};
-pub(crate) use workload::{WaitGoal, wait_until_ready, wait_until_started};
+pub(crate) use workload::{WaitGoal, wait_until_ready};
 
 use crate::output::Printer;
 

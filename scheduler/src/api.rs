@@ -14,6 +14,7 @@ mod backup_schedules;
 mod balancer;
 mod checkpoints;
 mod cluster;
+mod compose;
 mod container_check;
 mod containers;
 pub mod error;
@@ -134,6 +135,7 @@ impl Api {
             balancer_service_server::BalancerServiceServer,
             checkpoint_service_server::CheckpointServiceServer,
             cluster_service_server::ClusterServiceServer,
+            compose_service_server::ComposeServiceServer,
             config_service_server::ConfigServiceServer,
             container_service_server::ContainerServiceServer,
             event_service_server::EventServiceServer,

@@ -72,6 +72,14 @@ class Client:
             manifests = "\n---\n".join(json.dumps(manifest, ensure_ascii=False) for manifest in manifests)
         return self._apply("Apply", {"manifests": manifests, **fields})
 
+    def apply_compose(self, text, **fields):
+        """Deploys a Compose file, and returns a result for each object. Waits only for `depends_on`.
+
+        The file sees only the given `environment` and `attachments`.
+        """
+        fields = {"files": [{"text": text}], "project": self._namespace or "", **fields}
+        return self._apply("ApplyCompose", fields)
+
     def enable_ingress(self, **fields):
         """Starts the ingress or changes its settings, and returns its workload. Doesn't wait."""
         return self._apply("EnableIngress", fields)[-1].workload

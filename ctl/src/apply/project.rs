@@ -1,26 +1,47 @@
-//! The Compose-specific steps of `apply`, `diff` and `delete`: the project's namespace, image
-//! builds, `depends_on` ordering, and checks that objects belong to the project.
+//! The Compose-specific steps of `apply`, `diff` and `delete`: image builds, the request that
+//! deploys a project, and the clean-up after its deletion.
 
 use std::collections::BTreeSet;
 use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context;
 use dray_api::Object;
 use dray_client::{Client, Selection};
-use dray_compose::{DependencyCondition, PROJECT_LABEL, Project};
-use dray_model::image::{normalized, pinned};
+use dray_compose::{Attachment, Bundle, PROJECT_LABEL, Project};
+use dray_model::image::normalized;
 use dray_model::namespace::explicit;
 use dray_model::{VolumeId, namespace};
 use dray_proto::status::Reason;
-use dray_proto::v1::{Image, Namespace, PullPolicy, PutWorkloadResponse, Volume, Workload};
+use dray_proto::v1::apply_response::Message;
+use dray_proto::v1::apply_result::Result as Applied;
+use dray_proto::v1::compose_service_client::ComposeServiceClient;
+use dray_proto::v1::{self as wire, Image, Namespace, Volume, Workload};
 
+use super::request::{self, Responses};
 use crate::deletion::{DeleteOptions, delete_quietly};
 use crate::image::build::{BuildOptions, build};
-use crate::manifest::{ManifestProblem, ManifestProblems, Manifests};
+use crate::manifest::{Manifest, ManifestProblem, ManifestProblems, Manifests};
 use crate::object::{self, Namespacing, ObjectKind, ObjectSelection};
 use crate::output::Printer;
-use crate::restart;
-use crate::wait::{WaitGoal, wait_until_ready, wait_until_started};
+
+/// What the cluster has answered about a Compose project.
+#[derive(Default)]
+pub(super) struct Deployed {
+    pub(super) results: Vec<Applied>,
+    /// The project's workloads that are no longer in its files.
+    pub(super) orphans: Vec<String>,
+}
+
+/// How to deploy a Compose project.
+#[derive(Clone, Copy)]
+pub(super) struct DeployOptions {
+    pub(super) build: BuildPolicy,
+    pub(super) dry_run: bool,
+    /// Whether the caller may delete the orphans, and therefore warns about them itself.
+    pub(super) prune: bool,
+}
 
 /// Selects which of a Compose project's images are built.
 #[derive(Clone, Copy, PartialEq)]
@@ -32,88 +53,120 @@ pub(crate) enum BuildPolicy {
     Always,
 }
 
-/// Prepares to apply a Compose project: checks it against the cluster, prints its warnings, builds
-/// its container images, and adds its namespace to the manifests if that is missing. Does nothing
-/// without a Compose file.
-pub(crate) async fn prepare(
+/// Builds a Compose project's images, and has the cluster deploy it with the other manifests.
+/// `report` prints each result as it arrives.
+pub(super) async fn deploy(
     client: &Client,
-    manifests: &mut Manifests,
-    policy: BuildPolicy,
+    (manifests, project): (&Manifests, &Project),
+    options: DeployOptions,
     out: &mut Printer,
-) -> anyhow::Result<()> {
-    let Some(project) = &manifests.project else { return Ok(()) };
-    let is_new = client.find::<Namespace>(&project.name).await?.is_none();
-    check_owner(client, manifests, out).await?;
-    check_external(client, project, manifests, is_new).await?;
-    for note in project.warnings.iter() {
-        out.warning(note);
+    report: impl Fn(&Applied, &mut Printer) -> anyhow::Result<()>,
+) -> anyhow::Result<Deployed> {
+    // Only this machine can warn about its files, and it must do so before it sends them.
+    let warnings: Vec<String> = project.warnings.iter().map(ToString::to_string).collect();
+    for warning in &warnings {
+        out.warning(warning);
     }
 
-    let mut done = BTreeSet::new();
-    for wanted in project.builds.clone().iter().filter(|wanted| done.insert(wanted.image.clone())) {
-        let image = ensure_image(client, wanted, policy, out)
-            .await
-            .with_context(|| wanted.location.to_string())?;
-        let templates = manifests
-            .workloads_mut()
-            .filter_map(|workload| workload.spec.as_mut()?.template.as_mut());
-        let containers =
-            templates.flat_map(|one| one.init_containers.iter_mut().chain(&mut one.containers));
-
-        for container in containers.filter(|container| container.image == wanted.image) {
-            match &image {
-                // Pin the digest in the template, so that a new build triggers a rolling update.
-                Some(image) => container.image = pinned(image.name(), &image.digest),
-                // A dry run accepts a missing image only if the pull policy allows pulling it.
-                None => container.set_image_pull_policy(PullPolicy::IfNotPresent),
-            }
+    let mut built = BTreeSet::new();
+    for wanted in &project.builds {
+        if built.insert(&wanted.image) {
+            let building = ensure_image(client, wanted, options.build, out);
+            building.await.with_context(|| wanted.location.to_string())?;
         }
     }
 
-    if is_new {
-        manifests.include_project_namespace();
+    let others: Vec<&Manifest> = manifests.all.iter().filter(|one| !one.is_generated()).collect();
+    let document =
+        |one: &&Manifest| wire::Document { object: Some(one.document.definition.clone()) };
+    let request = wire::ApplyComposeRequest {
+        documents: others.iter().map(document).collect(),
+        timeout: dray_proto::time::duration(client.wait_limit().unwrap_or(Duration::MAX)),
+        validate_only: options.dry_run,
+        ..request_for(&manifests.bundle)
+    };
+
+    let start =
+        async |channel| ComposeServiceClient::new(channel).apply_compose(request.clone()).await;
+    let follow = async |mut responses: Responses, out: &mut Printer| {
+        let mut deployed = Deployed::default();
+        loop {
+            match responses.next(out).await {
+                Ok(Some(Message::Result(wire::ApplyResult { result: Some(result) }))) => {
+                    report(&result, out)?;
+                    deployed.results.push(result);
+                }
+                Ok(Some(Message::Orphan(name))) if options.prune => deployed.orphans.push(name),
+                Ok(Some(Message::Orphan(name))) => warn_about_orphan(&name, out),
+                Ok(Some(Message::Warning(text))) if !warnings.contains(&text) => out.warning(text),
+                Ok(Some(Message::Note(text))) => out.note(text),
+                Ok(Some(_)) => {}
+                Ok(None) => return Ok(deployed),
+                Err(error) if deployed.results.is_empty() => return Err(error.into()),
+                Err(error) => return Err(late_error(request::locate(error.into(), &others))),
+            }
+        }
+    };
+
+    request::call(client, start, out, follow).await.map_err(|error| request::locate(error, &others))
+}
+
+/// Returns the request that has a bundle's files, variables and options.
+fn request_for(bundle: &Bundle) -> wire::ApplyComposeRequest {
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+
+    let mut request = wire::ApplyComposeRequest {
+        project: bundle.options.name.clone().unwrap_or_default(),
+        environment: bundle.options.environment.clone(),
+        profiles: bundle.options.profiles.clone(),
+        env_files: bundle.options.env_files.iter().map(|path| text(path)).collect(),
+        directory: text(&bundle.directory),
+        ..Default::default()
+    };
+
+    for (path, content) in &bundle.files {
+        request.files.push(wire::ComposeFile { path: text(path), text: content.clone() });
     }
 
-    Ok(())
+    for (path, attachment) in &bundle.attachments {
+        let mut written = wire::ComposeAttachment { path: text(path), ..Default::default() };
+        match attachment {
+            Attachment::File { content, permissions } => {
+                written.binary = content.clone().into();
+                written.secret = permissions.is_private;
+                written.executable = permissions.is_executable;
+            }
+            Attachment::Directory => written.directory = true,
+        }
+        request.attachments.push(written);
+    }
+
+    request
+}
+
+/// Rewords the error of a workload that was refused after other objects were applied.
+/// [`ManifestProblems`] would claim that nothing was changed.
+fn late_error(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast::<ManifestProblems>() {
+        Ok(ManifestProblems(problems)) => {
+            let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
+            anyhow::Error::msg(lines.join("\n"))
+        }
+        Err(error) => error,
+    }
+}
+
+pub(super) fn warn_about_orphan(name: &str, out: &mut Printer) {
+    out.warning(format_args!(
+        "found orphaned workload/{name}, which is no longer in this project's files; run \
+         `clusterctl delete {}` to remove it",
+        explicit(name)
+    ));
 }
 
 /// Returns the Compose project's workload with the full name `name`.
-pub(crate) fn service<'a>(project: &'a Project, name: &str) -> Option<&'a dray_compose::Workload> {
+fn service<'a>(project: &'a Project, name: &str) -> Option<&'a dray_compose::Workload> {
     project.workload(&namespace::relative(name, &project.name))
-}
-
-/// Rejects a Compose project if an external secret or config is neither in its namespace nor among
-/// the manifests.
-async fn check_external(
-    client: &Client,
-    project: &Project,
-    manifests: &Manifests,
-    is_new: bool,
-) -> anyhow::Result<()> {
-    let within = &project.name;
-    let first = if is_new {
-        format!("`clusterctl namespace create {within}`, then ")
-    } else {
-        String::new()
-    };
-
-    let mut problems = Vec::new();
-    for wanted in &project.external {
-        let kind = wanted.kind().to_lowercase();
-        let name = wanted.name();
-        let full = namespace::qualify(name, within);
-        let is_defined = manifests.all.iter().any(|one| one.kind() == kind && one.name() == full);
-        if !is_defined && find(client, kind.parse()?, &full).await?.is_none() {
-            let problem = format!(
-                "an external {kind} must be in the project's namespace, and {within} has no \
-                 {name}; run {first}`clusterctl -n {within} {kind} create {name} --from-stdin \
-                 KEY`"
-            );
-            problems.push(ManifestProblem::in_compose(wanted.origin(""), &problem));
-        }
-    }
-
-    if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
 }
 
 async fn find(
@@ -127,9 +180,8 @@ async fn find(
     }
 }
 
-/// Rejects a Compose project if one of its workload, secret or config names is taken by an object
-/// that Compose didn't create. Warns about orphaned workloads, which are no longer in the project's
-/// files.
+/// Refuses to delete a Compose project if one of its workload, secret or config names is taken by
+/// an object that Compose didn't create. Warns about the project's orphans, which remain.
 pub(crate) async fn check_owner(
     client: &Client,
     manifests: &Manifests,
@@ -148,13 +200,17 @@ pub(crate) async fn check_owner(
         match service(project, name) {
             Some(wanted) if !is_own => problems.push(ManifestProblem::in_compose(
                 wanted.manifest.origin(""),
-                &format!("workload/{name} already exists and does not belong to this project; \
-                          choose another name with --project-name"),
+                &format!(
+                    "workload/{name} already exists and does not belong to this project; \
+                          choose another name with --project-name"
+                ),
             )),
-            None if is_own && !is_deleting && !project.inactive.contains(&namespace::short(name)) => out.warning(format_args!(
-                "found orphaned workload/{name}, which is no longer in this project's files; run \
-                 `clusterctl delete {}` to remove it", explicit(&name)
-            )),
+            None if is_own
+                && !is_deleting
+                && !project.inactive.contains(&namespace::short(name)) =>
+            {
+                warn_about_orphan(name, out)
+            }
             Some(_) | None => {}
         }
     }
@@ -260,78 +316,22 @@ async fn find_leftover(client: &Client, name: &str) -> anyhow::Result<Option<Str
     Ok(None)
 }
 
-/// Waits until a workload's `depends_on` conditions are met. `applied` holds the workloads applied
-/// so far.
-pub(crate) async fn wait_for_dependencies(
-    client: &Client,
-    project: &Project,
-    workload: &dray_compose::Workload,
-    applied: &[&Workload],
-    out: &mut Printer,
-) -> anyhow::Result<()> {
-    let name = namespace::qualify(workload.manifest.name(), &project.name);
-    for need in &workload.depends_on {
-        let awaited = namespace::qualify(&need.workload, &project.name);
-        let Some(other) = applied.iter().find(|other| other.name() == awaited) else { continue };
-        let met = match need.condition {
-            DependencyCondition::Started => {
-                wait_until_started(client, WaitGoal::for_workload(other), out).await
-            }
-            DependencyCondition::Healthy | DependencyCondition::Completed => {
-                wait_until_ready(client, vec![WaitGoal::ready_once(other)], out).await
-            }
-        };
-
-        match met {
-            Err(error) if !need.required => out.warning(format_args!(
-                "starting workload/{name} although an optional dependency failed: {error:#}"
-            )),
-            met => met.with_context(|| {
-                format!(
-                    "workload/{name} and the remaining workloads were not applied: failed waiting \
-                     for dependency {}",
-                    other.name()
-                )
-            })?,
-        }
-    }
-
-    Ok(())
-}
-
-/// Reruns a Compose project's job if its last run failed. Otherwise the services that depend on it
-/// could never start.
-pub(crate) async fn retry_failed(
-    client: &Client,
-    response: &mut PutWorkloadResponse,
-    out: &mut Printer,
-) -> anyhow::Result<()> {
-    let Some(job) = &mut response.workload else { return Ok(()) };
-    let Some(status) = &job.status else { return Ok(()) };
-    if status.runs.iter().any(|run| run.number == status.revision && run.failure.is_some()) {
-        *job = restart::send(client, job, false).await?;
-        out.note(format_args!("rerunning workload/{} because its last run failed", job.name()));
-    }
-    Ok(())
-}
-
-/// Returns the container image for a Compose `build` section, first building it if `policy`
-/// requires. Returns `None` if the cluster lacks the image and building is disabled.
+/// Builds the container image of a Compose `build` section, if `policy` requires.
 async fn ensure_image(
     client: &Client,
     wanted: &dray_compose::ImageBuild,
     policy: BuildPolicy,
     out: &mut Printer,
-) -> anyhow::Result<Option<Image>> {
+) -> anyhow::Result<()> {
     let name = normalized(&wanted.image);
     let known = client.find::<Image>(&name).await?;
     if known.is_some() && policy != BuildPolicy::Always && !wanted.always {
-        return Ok(known);
+        return Ok(());
     }
 
     if policy == BuildPolicy::Never {
         out.note(format_args!("image/{name} would be built"));
-        return Ok(known);
+        return Ok(());
     }
 
     out.note(format_args!("building image/{name}"));
@@ -354,7 +354,7 @@ async fn ensure_image(
         options: Vec::new(),
     };
 
-    build(client, &options, out).await.map(Some)
+    build(client, &options, out).await.map(drop)
 }
 
 fn temporary_file(text: &str) -> std::io::Result<tempfile::NamedTempFile> {

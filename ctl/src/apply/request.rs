@@ -2,7 +2,7 @@
 //! manifests.
 
 use anyhow::ensure;
-use dray_api::manifest::Definition;
+use dray_api::manifest::{Definition, split_field};
 use dray_client::{CallError, Channel, Client, request_id};
 use dray_model::validate::Violation;
 use dray_proto::rpc::Streaming;
@@ -38,12 +38,19 @@ pub(super) async fn apply_manifests(
     out: &mut Printer,
 ) -> anyhow::Result<Vec<Applied>> {
     let definitions = manifests.iter().map(|manifest| manifest.document.definition.clone());
-    send(client, definitions, options, out).await.map_err(|error| match error.downcast_ref() {
+    let manifests: Vec<&Manifest> = manifests.iter().collect();
+    send(client, definitions, options, out).await.map_err(|error| locate(error, &manifests))
+}
+
+/// Converts the error of a refused request into [`ManifestProblems`], if its Compose files or its
+/// documents have caused it. `manifests` are the documents.
+pub(super) fn locate(error: anyhow::Error, manifests: &[&Manifest]) -> anyhow::Error {
+    match error.downcast_ref() {
         Some(CallError::Refused(status)) => {
             problems(manifests, status).map_or(error, anyhow::Error::from)
         }
         Some(CallError::Unreachable { .. }) | None => error,
-    })
+    }
 }
 
 /// Applies objects as one change, and returns their results in the same order.
@@ -126,6 +133,7 @@ impl Responses {
                 Some(Message::Pull(PullProgress { image, note, .. })) => {
                     line.note(&format!("pulling {image}"), &note, out);
                 }
+                Some(Message::Waiting(what)) => line.show(&what, out),
                 Some(message) => return Ok(Some(message)),
                 None => {}
             }
@@ -154,8 +162,13 @@ fn is_interrupted(error: &anyhow::Error) -> bool {
 
 /// Converts the error of a refused request into errors in its manifests. Returns `None` if the
 /// error isn't caused by a manifest.
-fn problems(manifests: &[Manifest], status: &Status) -> Option<ManifestProblems> {
+fn problems(manifests: &[&Manifest], status: &Status) -> Option<ManifestProblems> {
     let locate = |violation: &Violation| {
+        if violation.field == "files" {
+            let (place, problem) = violation.problem.split_once(": ")?;
+            return Some(ManifestProblem::in_file(place, problem));
+        }
+
         let (index, field) = split_field(&violation.field)?;
         let manifest = manifests.get(index)?;
         let is_stale = Reason::of(status) == Some(Reason::EtagMismatch) && field == "metadata.etag";
@@ -163,12 +176,6 @@ fn problems(manifests: &[Manifest], status: &Status) -> Option<ManifestProblems>
     };
     let found: Vec<_> = violations(status).iter().map(locate).collect::<Option<_>>()?;
     (!found.is_empty()).then_some(ManifestProblems(found))
-}
-
-/// Splits `documents[N].PATH` into `N` and `PATH`.
-fn split_field(field: &str) -> Option<(usize, &str)> {
-    let (index, path) = field.strip_prefix("documents[")?.split_once(']')?;
-    Some((index.parse().ok()?, path.trim_start_matches('.')))
 }
 
 fn stale(manifest: &Manifest) -> ManifestProblem {
@@ -179,16 +186,4 @@ fn stale(manifest: &Manifest) -> ManifestProblem {
          see the changes, or remove `metadata.etag` to apply it anyway"
     );
     manifest.problem("metadata.etag", &text)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn splits_document_index_from_field() {
-        assert_eq!(split_field("documents[12].spec.ports[0]"), Some((12, "spec.ports[0]")));
-        assert_eq!(split_field("documents[0]"), Some((0, "")));
-        assert_eq!(split_field("project"), None);
-    }
 }

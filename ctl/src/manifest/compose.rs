@@ -1,5 +1,5 @@
 //! Compose files passed with `-f`. `dray_compose` converts them to manifests, which are then
-//! validated like any other.
+//! validated like any other. To apply them, `clusterctl` sends the files themselves.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use dray_compose::{ComposeOptions, Project};
 
 use super::file::ManifestFile;
-use super::{Manifest, ManifestProblem, Manifests};
+use super::{ManifestProblem, Manifests};
 
 /// Flags shared by all commands that accept Compose files.
 #[derive(Debug, Default, PartialEq, clap::Args)]
@@ -49,7 +49,10 @@ impl Manifests {
                                use only one of them";
                 vec![ManifestProblem::in_file("--project-name", problem)]
             }
-            Ok((project, _)) => self.add_converted(project),
+            Ok((project, bundle)) => {
+                self.bundle = bundle;
+                self.add_converted(project)
+            }
             Err(found) => found
                 .iter()
                 .map(|problem| ManifestProblem::in_compose(&problem.location, &problem.text))
@@ -67,7 +70,8 @@ impl Manifests {
             return vec![ManifestProblem::in_compose(project.namespace.origin(""), &problem)];
         }
 
-        self.project_namespace = self.all.pop();
+        // `delete` must not take the namespace for one of the objects to delete.
+        self.all.pop();
         let manifests = project.secrets.iter().chain(project.public_manifests());
         let problems = manifests.flat_map(|manifest| self.add_generated(manifest)).collect();
         self.project = Some(project);
@@ -84,17 +88,6 @@ impl Manifests {
                 compose_origin: Some(manifest.clone()),
             })),
             Err(error) => vec![ManifestProblem::in_file(&name, &error.to_string())],
-        }
-    }
-
-    /// Adds the Compose project's namespace to the manifests to apply, unless one of them defines
-    /// it.
-    pub(crate) fn include_project_namespace(&mut self) {
-        let Some(namespace) = self.project_namespace.take() else { return };
-        let is_same =
-            |other: &Manifest| other.kind() == namespace.kind() && other.name() == namespace.name();
-        if !self.all.iter().any(is_same) {
-            self.all.insert(0, namespace);
         }
     }
 }

@@ -20,7 +20,7 @@ pub(crate) struct ManifestProblem {
 
 impl ManifestProblem {
     /// Creates a manifest error that concerns a whole file.
-    pub(super) fn in_file(name: &str, problem: &str) -> ManifestProblem {
+    pub(crate) fn in_file(name: &str, problem: &str) -> ManifestProblem {
         ManifestProblem {
             at: name.into(),
             field: String::new(),

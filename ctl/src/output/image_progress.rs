@@ -27,6 +27,11 @@ impl ProgressLine {
         self.spinner.print_above(out, &format!("{what}: {}", printable(note, "")));
     }
 
+    /// Shows that the command is waiting for something else than an image.
+    pub(crate) fn show(&mut self, text: &str, out: &mut Printer) {
+        self.spinner.set_message(out, printable(text, "\n"));
+    }
+
     pub(crate) fn update(&mut self, what: &str, progress: ImageProgress, out: &mut Printer) {
         let ImageProgress { done_bytes, total_bytes } = progress;
         if total_bytes == 0 {

@@ -1,14 +1,13 @@
 //! Waits for workloads. The schedulers' `Ready` condition says whether a workload is ready or has
 //! failed.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dray_api::Object;
 use dray_api::wait::{READY, STABILIZING, Verdict, last_release, release};
 use dray_client::{Client, Selection};
 use dray_proto::time::WireTime;
-use dray_proto::v1::{Task, TaskPhase, Workload, WorkloadStatus, WorkloadType};
+use dray_proto::v1::{Workload, WorkloadStatus, WorkloadType};
 use tokio::time::{Instant, timeout_at};
 
 use super::{WatchCache, with_timeout};
@@ -92,19 +91,6 @@ impl WaitGoal {
         }
     }
 
-    /// Whether as many tasks as the workload wants have started at the awaited revision.
-    fn has_started(&self, workload: Option<&Workload>, tasks: &BTreeMap<String, Task>) -> bool {
-        let started = tasks.values().filter(|task| {
-            task.revision >= self.revision
-                && matches!(
-                    task.phase(),
-                    TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited
-                )
-        });
-        let status = workload.and_then(|workload| workload.status.as_ref());
-        status.is_some_and(|status| started.count() >= status.wanted as usize)
-    }
-
     /// Puts the workload's name before a verdict's message.
     fn describe(&self, message: &str) -> String {
         format!("workload/{}: {message}", self.workload)
@@ -133,17 +119,6 @@ pub(crate) async fn wait_until_ready(
     }
 
     Ok(())
-}
-
-/// Waits until all tasks of a workload have started, even if they aren't ready or have since
-/// exited.
-pub(crate) async fn wait_until_started(
-    client: &Client,
-    goal: WaitGoal,
-    out: &mut Printer,
-) -> anyhow::Result<()> {
-    let waiting = async |out: &mut Printer| watch_start(client, &goal, out).await;
-    with_timeout(client, "waiting for the tasks to start", out, waiting).await
 }
 
 /// Returns the final message of each goal. A goal that has been met once stays met.
@@ -178,37 +153,6 @@ async fn watch_goals(
             waiting.set_message(out, missing);
             progress_at = Instant::now() + PROGRESS_INTERVAL;
             workloads.changed().await?;
-        }
-    }
-}
-
-async fn watch_start(client: &Client, goal: &WaitGoal, out: &mut Printer) -> anyhow::Result<()> {
-    let mut workloads =
-        WatchCache::<Workload>::open(client, Selection::any_of("name", [&goal.workload])).await?;
-    let mut tasks =
-        WatchCache::<Task>::open(client, Selection::any_of("workload", [&goal.workload])).await?;
-    let mut waiting = Spinner::new(out);
-
-    loop {
-        let workload = workloads.objects.get(&goal.workload);
-        match goal.judge(workload) {
-            _ if goal.has_started(workload, &tasks.objects) => return Ok(()),
-            Verdict::Met(_) => return Ok(()),
-            Verdict::Pending(message) => waiting.set_message(out, goal.describe(&message)),
-            Verdict::Failed(message) => {
-                // The two watches are independent, so the tasks' one may be behind.
-                let now =
-                    client.list::<Task>(&Selection::any_of("workload", [&goal.workload])).await?;
-                let now = now.into_iter().map(|task| (task.name().to_owned(), task)).collect();
-                anyhow::ensure!(goal.has_started(workload, &now), goal.describe(&message));
-                return Ok(());
-            }
-        }
-
-        // Cancel-safe: each cache keeps what it has already received.
-        tokio::select! {
-            changed = workloads.changed() => changed?,
-            changed = tasks.changed() => changed?,
         }
     }
 }

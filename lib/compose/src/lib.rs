@@ -1,6 +1,6 @@
 //! Converts Compose files to manifests. `docs/compose.md` documents how each key is handled.
 //!
-//! [`convert`] reads this machine's files, and also returns what it has used as a [`Bundle`].
+//! [`convert()`] reads this machine's files, and also returns what it has used as a [`Bundle`].
 //! [`Bundle::convert`] gives the same project without any I/O, which is how a scheduler converts a
 //! request. Every value keeps its source location, even in the generated manifests, so a later
 //! validation error can point to the line in the Compose file.
@@ -201,7 +201,7 @@ pub fn convert(
 }
 
 impl Bundle {
-    /// Like [`convert`], but reads no file or variable of this machine.
+    /// Like [`convert()`], but reads no file or variable of this machine.
     ///
     /// # Errors
     /// Returns a diagnostic for every invalid or unsupported setting, and every missing attachment.

@@ -118,6 +118,12 @@ impl Document {
     }
 }
 
+/// Splits an error's field `documents[N].PATH` into `N` and `PATH`.
+pub fn split_field(field: &str) -> Option<(usize, &str)> {
+    let (index, path) = field.strip_prefix("documents[")?.split_once(']')?;
+    Some((index.parse().ok()?, path.trim_start_matches('.')))
+}
+
 fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
     let mut problems = check_header(&mut tree);
     let kind = tree.text_at("kind").ok().flatten().unwrap_or_default();

@@ -55,6 +55,7 @@ pub use hold::plan_record_held_node;
 pub use namespaces::check_open as check_namespace;
 pub use spec_diff::changed_object_fields;
 pub use unknown_volumes::plan_record_volumes;
+pub use volumes::assume_reassigned;
 
 use crate::command::{Command, NodeReport, Op, Precondition};
 use crate::hash::digest_of;

@@ -8,16 +8,16 @@ use dray_api::manifest::{
     self, Checked, CheckedSecret, CheckedWorkload, DOCUMENTS_MAX, Definition, Document, identify,
 };
 use dray_api::tree::Problem;
-use dray_model::WorkloadName;
 use dray_model::image::PullPolicy;
 use dray_model::object::user::Role;
 use dray_model::secret::{PutMode, SecretKind};
 use dray_model::spec::Container;
 use dray_model::validate::Violation;
+use dray_model::{VolumeId, WorkloadName};
 use dray_proto::convert::ValidationError;
 use dray_proto::status::{LINE_KEY, Reason, violations, with_info};
 use dray_proto::v1 as wire;
-use dray_scheduler_core::apply::changed_object_fields;
+use dray_scheduler_core::apply::{assume_reassigned, changed_object_fields};
 use dray_scheduler_core::command::{Precondition, SecretWrite};
 use dray_scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
 use futures::{StreamExt, stream};
@@ -26,17 +26,13 @@ use wire::apply_response::Message;
 use wire::apply_result::Result as Applied;
 use wire::apply_service_server::ApplyService;
 
-use super::error::{invalid, parse_field, refusal_status};
+use super::error::{invalid, refusal_status};
 use super::images::assume_pulled;
 use super::kind::if_match;
 use super::stream::{ResponseStream, Sender, produce};
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 
-/// Maximum number of deferred workloads, and size of a project's name. Both are stored with each
-/// secret.
-const DEFERRED_MAX: usize = 256;
-const PROJECT_BYTES_MAX: usize = 128;
 /// Maximum number of one request's workloads that nodes check at once.
 const CHECKS_MAX: usize = 8;
 
@@ -48,8 +44,13 @@ pub(super) struct ApplyOptions {
     pub(super) mode: Option<PutMode>,
     /// Pull images even for a dry run.
     pub(super) pull: bool,
+    /// The Compose project that owns the secrets and configs which are created.
     pub(super) project: String,
+    /// Workloads that are applied next. They pick up changed secrets then, in one revision with
+    /// their other changes.
     pub(super) deferred: BTreeSet<WorkloadName>,
+    /// The old and new names of volumes that a dry run assumes to have been reassigned.
+    pub(super) reassigned: Vec<(VolumeId, VolumeId)>,
 }
 
 /// Where a request's documents came from, which decides how an error names their fields.
@@ -73,17 +74,6 @@ impl ApplyService for Api {
 
     async fn apply(&self, request: Request<wire::ApplyRequest>) -> RpcResult<Self::ApplyStream> {
         let request = request.into_inner();
-        if request.deferred_workloads.len() > DEFERRED_MAX {
-            return Err(invalid(
-                "deferred_workloads",
-                format!("must have at most {DEFERRED_MAX} names"),
-            ));
-        }
-
-        if request.project.len() > PROJECT_BYTES_MAX {
-            return Err(invalid("project", format!("must be at most {PROJECT_BYTES_MAX} bytes")));
-        }
-
         let namespace = Some(request.namespace).filter(|name| !name.is_empty());
         // Aliases can expand even a short text.
         let (items, origin) = self
@@ -93,17 +83,12 @@ impl ApplyService for Api {
             })
             .await??;
 
-        let deferred =
-            request.deferred_workloads.iter().map(|name| parse_field(name, "deferred_workloads"));
         let options = ApplyOptions {
             write: WriteOptions {
                 request_id: request.request_id,
                 validate_only: request.validate_only,
             },
-            mode: None,
-            pull: request.pull,
-            project: request.project,
-            deferred: deferred.collect::<Result<_, _>>()?,
+            ..Default::default()
         };
 
         // Fail before the stream starts, so that a client tries another scheduler.
@@ -199,12 +184,7 @@ impl Api {
         }
 
         let objects: Vec<_> = items.iter().map(|item| item.change().to_string()).collect();
-        let pulls_anyway = options.write.validate_only && options.pull;
-        self.authorize(
-            &objects,
-            if pulls_anyway { "dry run that pulls images" } else { options.write.detail() },
-        )
-        .await
+        self.authorize(&objects, options.write.detail()).await
     }
 
     /// [`Api::authorize_items`] has passed a read barrier, so this scheduler's state is recent
@@ -240,6 +220,7 @@ impl Api {
         let is_dry_run = options.write.validate_only;
         let mut before = self.stale_snapshot();
         if is_dry_run {
+            assume_reassigned(&mut before, &options.reassigned);
             for (i, workload) in workloads(items) {
                 warnings[i].extend(assume_pulled(&mut before, &workload.spec.template));
             }
@@ -433,7 +414,7 @@ impl Item {
         matches!(self.object, Checked::Secret(_))
     }
 
-    fn workload(&self) -> Option<&CheckedWorkload> {
+    pub(super) fn workload(&self) -> Option<&CheckedWorkload> {
         if let Checked::Workload(workload) = &self.object { Some(workload) } else { None }
     }
 }

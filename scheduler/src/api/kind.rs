@@ -43,7 +43,7 @@ const SELECTOR_KEYS_MAX: usize = 32;
 /// Enough to name all workloads of one `Apply`.
 const SELECTOR_VALUES_MAX: usize = dray_api::manifest::DOCUMENTS_MAX;
 const SELECTOR_BYTES_MAX: usize = 128 << 10;
-const WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
+pub(super) const WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
 /// The least time between two checks of one waiter.
 const WAIT_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// How often an object is rendered again if it can change without a log entry.

@@ -6,7 +6,7 @@ use axum::body::to_bytes;
 use axum::extract::Request;
 use axum::response::Response;
 use dray_api::size::nested_messages;
-use dray_proto::v1::{ApplyRequest, PutWorkloadRequest};
+use dray_proto::v1::{ApplyComposeRequest, ApplyRequest, PutWorkloadRequest};
 use tonic::Status;
 
 use super::REQUEST_BYTES_MAX;
@@ -27,6 +27,7 @@ const HEADER_BYTES: usize = 5;
 pub async fn check_request(request: Request) -> Result<Request, Response> {
     let count = match request.uri().path() {
         _ if request.extensions().get::<Arc<Caller>>().is_none() => return Ok(request),
+        "/dray.v1.ComposeService/ApplyCompose" => nested_messages::<ApplyComposeRequest>,
         "/dray.v1.ApplyService/Apply" => nested_messages::<ApplyRequest>,
         "/dray.v1.WorkloadService/PutWorkload" => nested_messages::<PutWorkloadRequest>,
         _ => return Ok(request),

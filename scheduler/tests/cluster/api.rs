@@ -277,15 +277,22 @@ async fn small_requests_with_huge_effects_are_refused() {
         "request"
     );
 
-    let project = "p".repeat(129);
-    assert_eq!(
-        invalid_field(apply(wire::ApplyRequest { project, ..Default::default() }).await),
-        "project"
-    );
+    let compose = async |request| {
+        let mut client = wire::compose_service_client::ComposeServiceClient::new(admin.clone());
+        client.apply_compose(request).await.map(drop)
+    };
+    let attachments = vec![wire::ComposeAttachment::default(); 50_001];
+    let attaching = wire::ApplyComposeRequest { attachments, ..Default::default() };
+    assert_eq!(invalid_field(compose(attaching).await), "request");
 
-    let deferring =
-        wire::ApplyRequest { deferred_workloads: vec!["a".into(); 257], ..Default::default() };
-    assert_eq!(invalid_field(apply(deferring).await), "deferred_workloads");
+    // A project's name and those of its workloads are stored with each of its secrets.
+    for (project, services) in [("p".repeat(129), 1), ("p".into(), 257)] {
+        let services: String = (0..services).map(|n| format!("  s{n}: {{image: i}}\n")).collect();
+        let file = wire::ComposeFile { text: format!("services:\n{services}"), path: "c".into() };
+        let request =
+            wire::ApplyComposeRequest { project, files: vec![file], ..Default::default() };
+        assert_eq!(invalid_field(compose(request).await), "files");
+    }
 
     for validate_only in [false, true] {
         let long_id = wire::PutWorkloadRequest {

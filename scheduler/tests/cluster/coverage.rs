@@ -64,6 +64,7 @@ const CLUSTER: Tests = &[
         "GetWorkload ListWorkloads WatchWorkloads ScaleWorkload RestartWorkload UndoWorkload \
          GetEvent ListEvents WatchEvents",
     ),
+    ("compose::project_is_checked_and_applied_in_order", "ApplyCompose"),
     ("disasters::backup_is_restored_only_where_that_is_safe", "BackupCluster RestoreCluster"),
     ("disasters::survivor_recovers_and_shuts_out_the_old_voters", "RecoverCluster"),
     ("membership::unsafe_changes_are_refused", "AddScheduler RemoveScheduler"),

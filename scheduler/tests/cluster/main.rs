@@ -6,6 +6,7 @@ mod access;
 mod agent;
 mod api;
 mod calls;
+mod compose;
 mod coverage;
 mod disasters;
 mod endpoints;

@@ -519,3 +519,10 @@ fn typos_do_not_echo_secret_values() {
         assert!(error.contains("data: missing value") && !error.contains("hunter2"), "{error}");
     }
 }
+
+#[test]
+fn splits_document_index_from_field() {
+    assert_eq!(split_field("documents[12].spec.ports[0]"), Some((12, "spec.ports[0]")));
+    assert_eq!(split_field("documents[0]"), Some((0, "")));
+    assert_eq!(split_field("project"), None);
+}

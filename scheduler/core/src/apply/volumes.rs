@@ -197,6 +197,29 @@ fn remove(state: &mut State, volume: Volume) {
     state.info(&volume.id, "Deleted", format!("removing the volume's data from {}", volume.node));
 }
 
+/// For a dry run, changes a copy of the state as if volumes had been attached under other names,
+/// after the workloads that lose or gain one were deleted. Each pair is an old and a new name.
+pub fn assume_reassigned(state: &mut State, volumes: &[(VolumeId, VolumeId)]) {
+    for (from, to) in volumes {
+        for name in [&from.task.workload, &to.task.workload] {
+            let tasks: Vec<TaskId> = state.tasks_of(name).map(|task| task.id.clone()).collect();
+            for task in &tasks {
+                state.remove_task(task);
+            }
+            state.remove_workload(name);
+        }
+
+        if let Some(volume) = state.volume(from).cloned() {
+            state.remove_volume(from);
+            state.put_volume(Volume { id: to.clone(), ..volume });
+        }
+    }
+
+    // These are no changes of the command that is rehearsed next.
+    state.measure_changes();
+    state.take_changes();
+}
+
 /// Deletes all volumes of a workload that a user deleted together with its volumes.
 pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
     let theirs =

@@ -220,6 +220,15 @@ fn check_isolation(cluster: &Cluster) -> Result<()> {
         })?;
     }
 
+    for (flags, warns) in [("--dry-run", true), ("--dry-run --prune", false)] {
+        let arguments: Vec<_> =
+            ["apply", "-f", "-", "-p", "left"].into_iter().chain(flags.split(' ')).collect();
+        let done = cluster.ctl_output(&arguments, b"services: {db: {image: 'app:1'}}")?;
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        ensure!(done.status.success(), "{stderr}");
+        ensure!(stderr.contains("orphaned workload/web.left") == warns, "{flags}: {stderr}");
+    }
+
     Ok(())
 }
 

@@ -141,8 +141,11 @@ fn compose_volume_follows_its_service() -> Result<()> {
         let file = dir.path().join("compose.yaml");
         let apply = |services: &[(&str, &str)]| {
             let service = |(name, volumes): &(&str, &str)| {
+                // The port goes along with the volume, from one workload to the next.
+                let ports = if ["app", "web"].contains(name) { "'28130:80'" } else { "" };
                 format!(
-                    "  {name}: {{ image: 'busybox:1', command: [sleep, '9999'], stop_signal: SIGKILL, volumes: [{volumes}] }}\n"
+                    "  {name}: {{ image: 'busybox:1', command: [sleep, '9999'], \
+                     stop_signal: SIGKILL, volumes: [{volumes}], ports: [{ports}] }}\n"
                 )
             };
             let services: String = services.iter().map(service).collect();

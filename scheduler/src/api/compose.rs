@@ -1,0 +1,192 @@
+//! `ComposeService`: deploys a Compose project in steps, because its workloads wait for each other.
+//!
+//! ```text
+//! convert -> check the whole project, and pull its images -> namespace, secrets and configs
+//!   -> reassign volumes -> each workload, once its dependencies are met
+//! ```
+//!
+//! Nothing about a deployment is stored. Every step follows from the cluster state, so the next
+//! call completes an interrupted one.
+
+mod dependencies;
+mod project;
+mod request;
+mod volumes;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use dray_api::Object as _;
+use dray_model::object::key;
+use dray_proto::status::Reason;
+use dray_proto::time::WireTime;
+use dray_proto::v1 as wire;
+use dray_scheduler_core::Op;
+use project::CheckedProject;
+use tonic::{Request, Status};
+use volumes::VolumePlan;
+use wire::apply_response::Message;
+use wire::apply_result::Result as Applied;
+use wire::compose_service_server::ComposeService;
+
+use super::apply::{ApplyOptions, Origin};
+use super::kind::WAIT_TIMEOUT_DEFAULT;
+use super::stream::{ResponseStream, Sender, produce};
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
+
+/// An authorized call, and the stream of its responses.
+struct Deployment {
+    api: Api,
+    project: CheckedProject,
+    volumes: VolumePlan,
+    /// The limit of each pull and each wait.
+    timeout: Duration,
+    out: Sender<wire::ApplyResponse>,
+}
+
+impl ComposeService for Api {
+    type ApplyComposeStream = ResponseStream<wire::ApplyResponse>;
+
+    async fn apply_compose(
+        &self,
+        request: Request<wire::ApplyComposeRequest>,
+    ) -> RpcResult<Self::ApplyComposeStream> {
+        let mut request = request.into_inner();
+        let is_dry_run = request.validate_only;
+        let documents = std::mem::take(&mut request.documents);
+        let timeout = match request.timeout {
+            Some(_) => Duration::from_millis(request.timeout.ms()),
+            None => WAIT_TIMEOUT_DEFAULT,
+        };
+
+        let converted = self.compute(u64::MAX, move || request::convert(request)).await??;
+        // The checks that follow reveal what the namespace has.
+        let state = self.snapshot().await?;
+        self.check_object(&key("namespace", &converted.name))?;
+
+        let planning = self.compute(u64::MAX, move || {
+            let project = CheckedProject::new(converted, documents, &state, is_dry_run)?;
+            let volumes = VolumePlan::new(&project, &state)?;
+            Ok::<_, Status>((project, volumes))
+        });
+        let (project, volumes) = planning.await??;
+
+        // A call has one audit entry, which must also name what the reassignments touch.
+        let write = WriteOptions::idempotent(is_dry_run);
+        let mut objects = volumes.objects();
+        objects.extend(project.items.iter().map(|item| item.change().to_string()));
+        self.authorize(&objects, write.detail()).await?;
+        self.authorize_items(&project.items, &ApplyOptions { write, ..Default::default() }).await?;
+
+        let api = self.clone();
+        Ok(produce(move |out| async move {
+            let deployment = Deployment { api, project, volumes, timeout, out };
+            deployment.announce().await?;
+            if is_dry_run { deployment.dry_run().await } else { deployment.run().await }
+        }))
+    }
+}
+
+impl Deployment {
+    /// Sends what is known before any check on the nodes.
+    async fn announce(&self) -> Result<(), Status> {
+        for warning in &self.project.converted.warnings {
+            self.out.report(Message::Warning(warning.to_string())).await?;
+        }
+        for orphan in &self.project.orphans {
+            self.out.report(Message::Orphan(orphan.to_string())).await?;
+        }
+        for note in &self.volumes.notes {
+            self.out.report(Message::Note(note.clone())).await?;
+        }
+
+        // A client waits only briefly for the first message.
+        self.out.report(Message::Waiting("checking the project".into())).await
+    }
+
+    async fn dry_run(&self) -> Result<(), Status> {
+        let results = self.apply(0..self.project.items.len(), self.dry_run_options()).await?;
+        self.out.report_results(results).await
+    }
+
+    async fn run(&self) -> Result<(), Status> {
+        let items = &self.project.items;
+        self.apply(0..items.len(), ApplyOptions { pull: true, ..self.dry_run_options() }).await?;
+
+        let first_workload = items.partition_point(|item| item.workload().is_none());
+        if first_workload > 0 {
+            let deferred = self.project.workloads().map(|workload| workload.name.clone()).collect();
+            let options = ApplyOptions { deferred, ..self.options() };
+            let results = self.apply(0..first_workload, options).await?;
+            self.out.report_results(results).await?;
+        }
+
+        self.reassign_volumes().await?;
+
+        let mut applied = Vec::new();
+        for position in first_workload..items.len() {
+            self.wait_for_dependencies(position, &applied).await?;
+
+            let mut results = self.apply(position..position + 1, self.options()).await?;
+            if let Some(Applied::Workload(response)) = results.last_mut()
+                && let Some(workload) = &mut response.workload
+            {
+                if self.project.service(position).is_some() {
+                    self.rerun_if_failed(workload).await?;
+                }
+                applied.push(workload.clone());
+            }
+            self.out.report_results(results).await?;
+        }
+
+        Ok(())
+    }
+
+    fn options(&self) -> ApplyOptions {
+        ApplyOptions { project: self.project.converted.name.clone(), ..Default::default() }
+    }
+
+    fn dry_run_options(&self) -> ApplyOptions {
+        ApplyOptions {
+            write: WriteOptions::idempotent(true),
+            reassigned: self.volumes.reassigned(),
+            ..self.options()
+        }
+    }
+
+    /// Applies some of the project's items as one change.
+    async fn apply(
+        &self,
+        positions: Range<usize>,
+        options: ApplyOptions,
+    ) -> Result<Vec<Applied>, Status> {
+        let first = positions.start;
+        let items = &self.project.items[positions];
+        let applying = self.api.apply_all(items, &Origin::Messages, options, Some(&self.out));
+
+        match tokio::time::timeout(self.timeout, applying).await {
+            Ok(Ok((_, results))) => Ok(results),
+            Ok(Err(status)) => Err(self.project.locate(status, first)),
+            Err(_) => Err(Reason::WaitTimeout.status("timed out pulling and checking the images")),
+        }
+    }
+
+    /// Reruns a job whose last run has failed. Otherwise the services that depend on it could never
+    /// start.
+    async fn rerun_if_failed(&self, job: &mut wire::Workload) -> Result<(), Status> {
+        let Some(status) = &job.status else { return Ok(()) };
+        if !status.runs.iter().any(|run| run.number == status.revision && run.failure.is_some()) {
+            return Ok(());
+        }
+
+        let name = job.name().to_owned();
+        let restart = |name| Op::RestartWorkload { name };
+        let restarted =
+            self.api.update::<wire::Workload>(&name, "", WriteOptions::default(), restart);
+        *job = restarted.await?.into_inner();
+
+        let note = format!("rerunning workload/{name} because its last run failed");
+        self.out.report(Message::Note(note)).await
+    }
+}

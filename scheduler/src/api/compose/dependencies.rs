@@ -1,0 +1,102 @@
+//! Waits for the conditions of `depends_on`.
+
+use dray_api::Object as _;
+use dray_api::wait::{READY, STABILIZING, Verdict, release};
+use dray_compose::DependencyCondition;
+use dray_model::{TaskPhase, namespace};
+use dray_proto::status::{Reason, with_message};
+use dray_proto::time::duration;
+use dray_proto::v1 as wire;
+use dray_scheduler_core::State;
+use parking_lot::Mutex;
+use tonic::Status;
+use wire::apply_response::Message;
+
+use super::Deployment;
+
+impl Deployment {
+    /// Waits until the workload at `position` may start. `applied` has the earlier workloads, as
+    /// they were applied.
+    pub(super) async fn wait_for_dependencies(
+        &self,
+        position: usize,
+        applied: &[wire::Workload],
+    ) -> Result<(), Status> {
+        let Some(service) = self.project.service(position) else { return Ok(()) };
+        let within = &self.project.converted.name;
+        let name = namespace::qualify(service.manifest.name(), within);
+
+        for need in &service.depends_on {
+            let awaited = namespace::qualify(&need.workload, within);
+            let Some(other) = applied.iter().find(|one| one.name() == awaited) else { continue };
+            let Err(status) = self.wait_for(other, need.condition).await else { continue };
+
+            let why = status.message();
+            let has_failed = matches!(
+                Reason::of(&status),
+                Some(Reason::ConditionFailed | Reason::WaitTimeout | Reason::NotFound)
+            );
+            if need.required || !has_failed {
+                let message = format!(
+                    "workload/{name} and the remaining workloads were not applied: failed waiting \
+                     for dependency {awaited}: {why}"
+                );
+                return Err(with_message(&status, message));
+            }
+
+            let warning =
+                format!("starting workload/{name} although an optional dependency failed: {why}");
+            self.out.report(Message::Warning(warning)).await?;
+        }
+
+        Ok(())
+    }
+
+    /// Waits until the revision of a workload that was just applied meets `condition`.
+    async fn wait_for(
+        &self,
+        applied: &wire::Workload,
+        condition: DependencyCondition,
+    ) -> Result<(), Status> {
+        let name = applied.name();
+        let revision = applied.status.as_ref().map_or(0, |status| status.revision);
+        let reported = Mutex::new(String::new());
+
+        let judge = |workload: &wire::Workload, ready: &wire::Condition| {
+            let is_current = workload.status.as_ref().is_some_and(|now| now.revision == revision);
+            let is_met = (is_current && ready.reason == STABILIZING)
+                || (condition == DependencyCondition::Started
+                    && has_started(&self.api.stale_snapshot(), workload, revision));
+            let verdict =
+                if is_met { Verdict::Met(String::new()) } else { release(workload, revision) };
+
+            if let Verdict::Pending(why) = &verdict
+                && std::mem::replace(&mut *reported.lock(), why.clone()) != *why
+            {
+                let message = Some(Message::Waiting(format!("workload/{name}: {why}")));
+                self.out.send_unless_full(wire::ApplyResponse { message });
+            }
+            verdict
+        };
+
+        self.api.wait::<wire::Workload>(name, READY, duration(self.timeout), judge).await?;
+        Ok(())
+    }
+}
+
+/// Whether as many tasks as the workload wants have started at `revision`, even if they aren't
+/// ready or have exited since.
+fn has_started(state: &State, workload: &wire::Workload, revision: u64) -> bool {
+    let (Ok(name), Some(status)) = (workload.name().parse(), &workload.status) else {
+        return false;
+    };
+
+    let started = state.tasks_of(&name).filter(|task| {
+        task.revision >= revision
+            && matches!(
+                task.observed.phase,
+                TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited
+            )
+    });
+    started.count() >= status.wanted as usize
+}

@@ -1,0 +1,268 @@
+//! Checks a converted Compose project against the cluster state, and traces errors back to its
+//! files.
+
+use dray_api::manifest::{self, CheckedWorkload, DOCUMENTS_MAX, Definition};
+use dray_compose::{Manifest, PROJECT_LABEL, Project};
+use dray_model::image::normalized;
+use dray_model::object::key;
+use dray_model::secret::{SecretId, SecretKind};
+use dray_model::validate::Violation;
+use dray_model::{Workload, WorkloadName, namespace};
+use dray_proto::convert::ValidationError;
+use dray_proto::status::{Reason, violations};
+use dray_proto::v1 as wire;
+use dray_scheduler_core::{Change, State};
+use tonic::Status;
+
+use super::request::violation;
+use crate::api::apply::{Item, Origin};
+use crate::api::error::{check_violations, invalid};
+
+/// A Compose project that is valid, and takes over no object of somebody else.
+pub(super) struct CheckedProject {
+    pub(super) converted: Project,
+    /// The objects to apply. The workloads are last, in the order in which they start.
+    pub(super) items: Vec<Item>,
+    /// The origin of each item.
+    origins: Vec<ItemOrigin>,
+    /// The project's workloads that are no longer in its files.
+    pub(super) orphans: Vec<WorkloadName>,
+}
+
+enum ItemOrigin {
+    /// The request's document at this position.
+    Document(usize),
+    Generated(Manifest),
+}
+
+impl CheckedProject {
+    /// Checks a project together with the request's other `documents`.
+    pub(super) fn new(
+        converted: Project,
+        documents: Vec<wire::Document>,
+        state: &State,
+        is_dry_run: bool,
+    ) -> Result<CheckedProject, Status> {
+        let (mut definitions, origins): (Vec<_>, Vec<_>) =
+            definitions(&converted, documents, state)?.into_iter().unzip();
+        pin_built_images(&converted, &mut definitions, state, is_dry_run)?;
+
+        let mut project =
+            CheckedProject { converted, items: Vec::new(), origins, orphans: Vec::new() };
+        project.items =
+            Origin::Messages.check(definitions, None).map_err(|error| project.locate(error, 0))?;
+        check_violations(
+            [project.foreign_objects(state), project.missing_externals(state)].concat(),
+        )?;
+
+        for (item, origin) in project.items.iter_mut().zip(&project.origins) {
+            if matches!(origin, ItemOrigin::Generated(manifest) if manifest.kind() == "Namespace") {
+                item.require_absent();
+            }
+        }
+
+        project.orphans = project.find_orphans(state);
+        Ok(project)
+    }
+
+    pub(super) fn workloads(&self) -> impl Iterator<Item = &CheckedWorkload> {
+        self.items.iter().filter_map(Item::workload)
+    }
+
+    /// Returns the project's workload that an item was generated from.
+    pub(super) fn service(&self, position: usize) -> Option<&dray_compose::Workload> {
+        match &self.origins[position] {
+            ItemOrigin::Generated(manifest) => self.converted.workload(manifest.name()),
+            ItemOrigin::Document(_) => None,
+        }
+    }
+
+    /// Rewrites an error about the items from position `first` on, so that it names the lines of
+    /// the Compose files.
+    pub(super) fn locate(&self, status: Status, first: usize) -> Status {
+        let locate = |found: &Violation| {
+            let (i, field) = manifest::split_field(&found.field)?;
+            Some(match self.origins.get(first + i)? {
+                ItemOrigin::Generated(manifest) => {
+                    violation(manifest.origin(field), &found.problem)
+                }
+                ItemOrigin::Document(i) => Violation {
+                    field: format!("documents[{i}].{field}"),
+                    problem: found.problem.clone(),
+                },
+            })
+        };
+
+        let violations: Vec<Violation> = violations(&status).iter().filter_map(locate).collect();
+        match Reason::of(&status) {
+            Some(reason) if !violations.is_empty() => {
+                reason.with_violations(&ValidationError { violations })
+            }
+            _ => status,
+        }
+    }
+
+    /// Finds the workloads, secrets and configs that exist, but that the project didn't create.
+    fn foreign_objects(&self, state: &State) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        for (item, origin) in self.items.iter().zip(&self.origins) {
+            let ItemOrigin::Generated(manifest) = origin else { continue };
+            let object = item.change();
+            let is_foreign = match &object {
+                Change::Workload(name) => state.workload(name).is_some_and(|old| !self.owns(old)),
+                Change::Secret(id) => {
+                    state.secret(id).is_some_and(|old| old.project != self.converted.name)
+                }
+                _ => false,
+            };
+
+            if is_foreign {
+                let problem = format!(
+                    "{object} already exists and does not belong to this project; choose another \
+                     project name"
+                );
+                violations.push(violation(manifest.origin(""), &problem));
+            }
+        }
+
+        violations
+    }
+
+    /// Finds the external secrets and configs that are neither in the project's namespace nor among
+    /// the request's documents.
+    fn missing_externals(&self, state: &State) -> Vec<Violation> {
+        let within = &self.converted.name;
+        let first = match state.namespace(within) {
+            Some(_) => String::new(),
+            None => format!("`clusterctl namespace create {within}`, then "),
+        };
+        let defined: Vec<Change> = self.items.iter().map(Item::change).collect();
+
+        let mut violations = Vec::new();
+        for wanted in &self.converted.external {
+            let name = wanted.name();
+            let kind =
+                if wanted.kind() == "Config" { SecretKind::Config } else { SecretKind::Secret };
+            let id = SecretId { kind, name: namespace::qualify(name, within) };
+            if state.secret(&id).is_none() && !defined.contains(&Change::Secret(id)) {
+                let problem = format!(
+                    "an external {kind} must be in the project's namespace, and {within} has no \
+                     {name}; run {first}`clusterctl -n {within} {kind} create {name} --from-stdin \
+                     KEY`"
+                );
+                violations.push(violation(wanted.origin(""), &problem));
+            }
+        }
+
+        violations
+    }
+
+    fn find_orphans(&self, state: &State) -> Vec<WorkloadName> {
+        let mut orphans = Vec::new();
+        for workload in state.workloads_in(&self.converted.name) {
+            let is_wanted = self.workloads().any(|wanted| wanted.name == workload.name)
+                || self.converted.inactive.contains(&namespace::short(workload.name.as_str()));
+            if self.owns(workload) && !workload.deleting && !is_wanted {
+                orphans.push(workload.name.clone());
+            }
+        }
+
+        orphans
+    }
+
+    fn owns(&self, workload: &Workload) -> bool {
+        workload.labels.get(PROJECT_LABEL) == Some(&self.converted.name)
+    }
+}
+
+/// Returns all objects to apply, with the workloads last. The project's namespace is among them
+/// only if nothing else defines it, so that it never replaces one.
+fn definitions(
+    project: &Project,
+    documents: Vec<wire::Document>,
+    state: &State,
+) -> Result<Vec<(Definition, ItemOrigin)>, Status> {
+    let generated: Vec<&Manifest> =
+        project.secrets.iter().chain(project.public_manifests()).collect();
+    if documents.len() + generated.len() >= DOCUMENTS_MAX {
+        return Err(invalid("request", format!("must have fewer than {DOCUMENTS_MAX} objects")));
+    }
+
+    let mut all = Vec::new();
+    for (i, document) in documents.into_iter().enumerate() {
+        let object =
+            document.object.ok_or_else(|| invalid(&format!("documents[{i}]"), "is empty"))?;
+        all.push((object, ItemOrigin::Document(i)));
+    }
+
+    // If the project's name is invalid, every other manifest would repeat that error.
+    let own_namespace =
+        parse(&project.namespace).map_err(|violations| ValidationError { violations })?;
+    let defines_namespace = all.iter().any(|(definition, _)| {
+        let (kind, metadata) = manifest::identify(definition);
+        key(&kind, &metadata.name) == key("namespace", &project.name)
+    });
+    if state.namespace(&project.name).is_none() && !defines_namespace {
+        all.insert(0, (own_namespace, ItemOrigin::Generated(project.namespace.clone())));
+    }
+
+    let mut violations = Vec::new();
+    for manifest in generated {
+        match parse(manifest) {
+            Ok(definition) => all.push((definition, ItemOrigin::Generated(manifest.clone()))),
+            Err(found) => violations.extend(found),
+        }
+    }
+    check_violations(violations)?;
+
+    all.sort_by_key(|(definition, _)| matches!(definition, Definition::Workload(_)));
+    Ok(all)
+}
+
+/// Validates a generated manifest like one that a user has written.
+fn parse(generated: &Manifest) -> Result<Definition, Vec<Violation>> {
+    let text = serde_json::to_string(generated).unwrap_or_default();
+    match manifest::parse(&text).pop() {
+        Some(Ok(document)) => Ok(document.definition),
+        Some(Err(problems)) => Err(problems
+            .iter()
+            .map(|one| violation(generated.origin(&one.field), &one.text))
+            .collect()),
+        None => Err(vec![violation(generated.origin(""), "failed to generate a manifest")]),
+    }
+}
+
+/// Pins the images of services with `build` by their digests, so that a new build starts a rolling
+/// update.
+fn pin_built_images(
+    project: &Project,
+    definitions: &mut [Definition],
+    state: &State,
+    is_dry_run: bool,
+) -> Result<(), Status> {
+    for build in &project.builds {
+        let image = state.image(&normalized(&build.image));
+        if image.is_none() && !is_dry_run {
+            let problem = format!("the cluster has no image {}; build it first", build.image);
+            return check_violations(vec![violation(&build.location, &problem)]);
+        }
+
+        for container in containers(definitions).filter(|one| one.image == build.image) {
+            match image {
+                Some(image) => container.image = image.pinned(),
+                // A dry run accepts a missing image only if the pull policy allows pulling it.
+                None => container.set_image_pull_policy(wire::PullPolicy::IfNotPresent),
+            }
+        }
+    }
+
+    Ok(())
+}
+
+fn containers(definitions: &mut [Definition]) -> impl Iterator<Item = &mut wire::Container> {
+    let templates = definitions.iter_mut().filter_map(|definition| match definition {
+        Definition::Workload(workload) => workload.spec.as_mut()?.template.as_mut(),
+        _ => None,
+    });
+    templates.flat_map(|one| one.init_containers.iter_mut().chain(&mut one.containers))
+}

@@ -1,0 +1,307 @@
+//! Reassigns a Compose project's named volumes to the workloads that now mount them, before the
+//! project is applied.
+//!
+//! In Compose, a named volume belongs to the project; in Dray, it belongs to one replica of a
+//! workload, such as `db-0`. Editing the project can change which workload that is, for example by
+//! renaming a service or adding one that merges two others.
+//!
+//! ```text
+//! delete the workloads involved (volumes stay) -> move the volumes of one task to one node
+//!   -> attach them -> apply
+//! ```
+//!
+//! Every step is derived from the cluster state, so the next call completes an interrupted one.
+
+use std::collections::BTreeSet;
+
+use dray_model::{NodeName, TaskId, Volume, VolumeId, WorkloadName};
+use dray_proto::status::{Reason, with_message};
+use dray_proto::time::duration;
+use dray_proto::v1 as wire;
+use dray_scheduler_core::{Op, Refusal, State};
+use tonic::Status;
+use wire::apply_response::Message;
+
+use super::Deployment;
+use super::project::CheckedProject;
+use crate::api::WriteOptions;
+use crate::api::error::refusal_status;
+use crate::api::kind::RECHECK_INTERVAL;
+
+/// A workload's name and the names of the volumes it mounts.
+type Mounts<'a> = (WorkloadName, Vec<&'a str>);
+
+/// What a deployment does to its project's volumes.
+pub(super) struct VolumePlan {
+    handovers: Vec<VolumeHandover>,
+    /// Which volumes will be reassigned or created, for people.
+    pub(super) notes: Vec<String>,
+}
+
+/// The reassignment of a volume to another workload.
+#[derive(Debug, PartialEq)]
+struct VolumeHandover {
+    from: VolumeId,
+    to: VolumeId,
+    /// The node to move the volume to, so that all volumes of the task that receives it are on one
+    /// node.
+    node: NodeName,
+}
+
+impl VolumePlan {
+    pub(super) fn new(project: &CheckedProject, state: &State) -> Result<VolumePlan, Status> {
+        let within = project.converted.name.as_str();
+        let workloads: Vec<_> =
+            project.workloads().filter(|workload| workload.name.namespace() == within).collect();
+
+        let mut wanted: Vec<Mounts<'_>> = Vec::new();
+        for workload in &workloads {
+            let names = workload.spec.template.volumes().map(|volume| volume.name.as_str());
+            wanted.push((workload.name.clone(), names.collect()));
+        }
+
+        let existing: Vec<&Volume> = state.volumes_in(within).collect();
+        let handovers = plan_handovers(within, &wanted, &existing)
+            .map_err(|problem| Reason::VolumeUnavailable.status(problem))?;
+
+        let mut notes = Vec::new();
+        for VolumeHandover { from, to, .. } in &handovers {
+            notes.push(format!(
+                "volume/{from} will be reassigned to {to}; both workloads will be stopped first"
+            ));
+        }
+
+        for workload in workloads.iter().filter(|workload| workload.spec.replicas > 0) {
+            for mount in workload.spec.template.volumes() {
+                let task = TaskId { workload: workload.name.clone(), slot: 0 };
+                let id = VolumeId { task, name: mount.name.clone() };
+                if state.volume(&id).is_none() && handovers.iter().all(|one| one.to != id) {
+                    notes.push(format!(
+                        "volume/{id} will be created empty (size {}); existing Docker volume data \
+                         is not imported",
+                        mount.size
+                    ));
+                }
+            }
+        }
+
+        Ok(VolumePlan { handovers, notes })
+    }
+
+    /// Returns the old and the new name of each volume that is reassigned.
+    pub(super) fn reassigned(&self) -> Vec<(VolumeId, VolumeId)> {
+        self.handovers.iter().map(|one| (one.from.clone(), one.to.clone())).collect()
+    }
+
+    /// Returns the volumes that are reassigned and the workloads that lose them, as `KIND/NAME`.
+    pub(super) fn objects(&self) -> Vec<String> {
+        let mut objects = Vec::new();
+        for VolumeHandover { from, .. } in &self.handovers {
+            objects.push(format!("volume/{from}"));
+            objects.push(format!("workload/{}", from.task.workload));
+        }
+        objects
+    }
+}
+
+fn plan_handovers(
+    project: &str,
+    wanted: &[Mounts<'_>],
+    existing: &[&Volume],
+) -> Result<Vec<VolumeHandover>, String> {
+    let is_mounted = |id: &VolumeId| {
+        wanted.iter().any(|(workload, names)| {
+            id.task.workload == *workload && names.contains(&id.name.as_str())
+        })
+    };
+
+    let mut handovers: Vec<VolumeHandover> = Vec::new();
+    for volume in existing {
+        let from = &volume.id;
+        // The namespace may also hold volumes of the user's own workloads.
+        if volume.project.as_deref() != Some(project) || is_mounted(from) {
+            continue;
+        }
+
+        let Some((workload, _)) =
+            wanted.iter().find(|(_, names)| names.contains(&from.name.as_str()))
+        else {
+            continue;
+        };
+
+        let task = TaskId { workload: workload.clone(), slot: from.task.slot };
+        let to = VolumeId { task, name: from.name.clone() };
+        if existing.iter().any(|other| other.id == to) {
+            continue;
+        }
+
+        if let Some(other) = handovers.iter().find(|other| other.to == to) {
+            return Err(format!(
+                "the project has two volumes named {}: {} and {from}; choose one with `clusterctl \
+                 volume attach {from} {to}`",
+                from.name, other.from
+            ));
+        }
+
+        let own = existing.iter().find(|own| own.id.task == to.task && !own.id.is_detached());
+        let chosen = handovers.iter().find(|other| other.to.task == to.task);
+        let node = own.map(|own| &own.node).or(chosen.map(|other| &other.node));
+        let node = node.unwrap_or(&volume.node).clone();
+        handovers.push(VolumeHandover { from: from.clone(), to, node });
+    }
+
+    Ok(handovers)
+}
+
+impl Deployment {
+    /// Deletes the workloads that lose or gain a volume, then reassigns the volumes. The workloads
+    /// are applied again afterwards.
+    pub(super) async fn reassign_volumes(&self) -> Result<(), Status> {
+        let mut involved = BTreeSet::new();
+        for VolumeHandover { from, to, .. } in &self.volumes.handovers {
+            involved.extend([&from.task.workload, &to.task.workload]);
+        }
+
+        for &name in &involved {
+            if self.api.stale_snapshot().workload(name).is_some() {
+                let delete = Op::DeleteWorkload { name: name.clone(), volumes: false };
+                self.api.write(delete, WriteOptions::default()).await?;
+            }
+        }
+
+        for name in involved {
+            self.out.report(Message::Waiting(format!("workload/{name}: stopping"))).await?;
+            let timeout = duration(self.timeout);
+            self.api
+                .wait::<wire::Workload>(name.as_str(), "Deleted", timeout, |_, found| found.into())
+                .await?;
+        }
+
+        for handover in &self.volumes.handovers {
+            self.hand_over(handover).await.map_err(|status| {
+                let message = format!(
+                    "failed to reassign volume/{}; no data was lost, apply the project again to \
+                     continue: {}",
+                    handover.from,
+                    status.message()
+                );
+                with_message(&status, message)
+            })?;
+        }
+
+        Ok(())
+    }
+
+    async fn hand_over(&self, handover: &VolumeHandover) -> Result<(), Status> {
+        let VolumeHandover { from, to, node } = handover;
+
+        // Moving an earlier volume has also moved the rest of its consistency group.
+        if self.volume(from)?.node != *node {
+            let request = Op::MoveVolume { id: from.clone(), node: node.clone() };
+            self.api.write(request, WriteOptions::default()).await?;
+
+            self.out.report(Message::Waiting(format!("volume/{from}: moving to {node}"))).await?;
+            match tokio::time::timeout(self.timeout, self.wait_until_moved(from, node)).await {
+                Ok(moved) => moved?,
+                Err(_) => {
+                    let message = format!("timed out waiting for it to move to {node}");
+                    return Err(Reason::WaitTimeout.status(message));
+                }
+            }
+        }
+
+        let attach = Op::AttachVolume { id: from.clone(), to: to.clone() };
+        self.api.write(attach, WriteOptions::default()).await?;
+        self.out.report(Message::Note(format!("volume/{from} attached as {to} on {node}"))).await
+    }
+
+    async fn wait_until_moved(&self, id: &VolumeId, node: &NodeName) -> Result<(), Status> {
+        loop {
+            let volume = self.volume(id)?;
+            if volume.node == *node {
+                return Ok(());
+            }
+
+            if volume.destination.as_ref() != Some(node) {
+                let problem = format!(
+                    "it remains on {}: it is in use by a task, or the move was canceled",
+                    volume.node
+                );
+                return Err(Reason::ConditionFailed.status(problem));
+            }
+            if let Some(error) = &volume.replication_error {
+                let problem =
+                    format!("failed to move it (the cluster will keep retrying): {error}");
+                return Err(Reason::ConditionFailed.status(problem));
+            }
+
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            self.api.require_leader().await?;
+        }
+    }
+
+    fn volume(&self, id: &VolumeId) -> Result<Volume, Status> {
+        let found = self.api.stale_snapshot().volume(id).cloned();
+        found.ok_or_else(|| refusal_status(Refusal::UnknownVolume { id: id.clone() }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dray_model::VolumeDir;
+    use dray_model::ids::Epoch;
+    use dray_model::namespace::{qualify, relative};
+
+    use super::*;
+
+    /// `existing` lists volumes as `VOLUME@NODE`, with a trailing `!` if Compose didn't create
+    /// them. All names are relative to the namespace `shop`.
+    fn check(wanted: &[(&str, &[&str])], existing: &[&str]) -> Result<Vec<String>, String> {
+        let volume = |text: &&str| {
+            let (name, node) = text.trim_end_matches('!').split_once('@').unwrap();
+            let project = (!text.ends_with('!')).then(|| "shop".to_owned());
+            let id: VolumeId = qualify(name, "shop").parse().unwrap();
+            let dir = VolumeDir::new(&id, 0, Epoch(1));
+            Volume { project, ..Volume::new(id, node.parse().unwrap(), dir, 1, 0) }
+        };
+        let existing: Vec<Volume> = existing.iter().map(volume).collect();
+
+        let full = |workload| qualify(workload, "shop").parse().unwrap();
+        let wanted: Vec<Mounts<'_>> =
+            wanted.iter().map(|(workload, names)| (full(workload), names.to_vec())).collect();
+        let planned = plan_handovers("shop", &wanted, &Vec::from_iter(&existing));
+        let show = |one: &VolumeHandover| {
+            let [from, to] = [&one.from, &one.to].map(|id| relative(&id.to_string(), "shop"));
+            format!("{from} {to}@{}", one.node)
+        };
+        planned.map(|all| all.iter().map(show).collect())
+    }
+
+    #[test]
+    fn volumes_follow_renamed_merged_and_split_services() {
+        let renamed =
+            check(&[("web", &["up"])], &["app-0/up@n1", "app-0/up.1@n2", "blog-0/up@n2!"]);
+        assert_eq!(renamed.unwrap(), ["app-0/up web-0/up@n1"]);
+
+        let joined = check(&[("db", &["data", "up"])], &["app-0/up@n1", "db-0/data@n2"]);
+        assert_eq!(joined.unwrap(), ["app-0/up db-0/up@n2"]);
+        let joined_and_renamed =
+            check(&[("all", &["data", "up"])], &["app-0/up@n1", "db-0/data@n2"]);
+        assert_eq!(
+            joined_and_renamed.unwrap(),
+            ["app-0/up all-0/up@n1", "db-0/data all-0/data@n1"]
+        );
+        let split = check(&[("db", &["data"]), ("app", &["up"])], &["db-0/data@n2", "db-0/up@n2"]);
+        assert_eq!(split.unwrap(), ["db-0/up app-0/up@n2"]);
+    }
+
+    #[test]
+    fn never_replaces_or_guesses_a_volume() {
+        assert!(check(&[("web", &["up"])], &["app-0/up@n1", "web-0/up@n1"]).unwrap().is_empty());
+        assert!(
+            check(&[("web", &["up"])], &["a-0/up@n1", "b-0/up@n1"])
+                .unwrap_err()
+                .contains("two volumes named up")
+        );
+    }
+}
