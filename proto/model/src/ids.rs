@@ -2,8 +2,8 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
+use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 
 use crate::namespace;
@@ -63,12 +63,12 @@ pub fn is_label(text: &str) -> bool {
         && bytes[bytes.len() - 1] != b'-'
 }
 
-fn parse_label(text: &str) -> Result<Arc<str>, IdError> {
+fn parse_label(text: &str) -> Result<ArcStr, IdError> {
     if is_label(text) { Ok(text.into()) } else { Err(IdError::Name { text: text.into() }) }
 }
 
 /// Parses `<name>` or `<name>.<namespace>` into a full name; see [`namespace`].
-fn parse_full_name(text: &str) -> Result<Arc<str>, IdError> {
+fn parse_full_name(text: &str) -> Result<ArcStr, IdError> {
     match text.split_once('.') {
         None => parse_label(text),
         Some((short, within)) if is_label(short) && is_label(within) => {
@@ -78,12 +78,13 @@ fn parse_full_name(text: &str) -> Result<Arc<str>, IdError> {
     }
 }
 
+// A name is a single pointer, because a scheduler has each task's name in a dozen indexes.
 macro_rules! name {
     ($(#[$doc:meta])* $type:ident = $parse:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
-        pub struct $type(Arc<str>);
+        pub struct $type(ArcStr);
 
         impl $type {
             pub fn as_str(&self) -> &str {

@@ -138,7 +138,8 @@ pub struct BlockedTask {
 }
 
 /// A cluster object, such as a workload or a node, that a command wrote or removed, or that a
-/// precondition refers to. Displayed as `KIND/NAME`.
+/// precondition refers to. Displayed as `KIND/NAME`. The largest variants are boxed, because a
+/// scheduler remembers up to 100,000 changes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Change {
     Workload(WorkloadName),
@@ -148,9 +149,9 @@ pub enum Change {
     /// A container image, by reference.
     Image(String),
     Checkpoint(CheckpointName),
-    Volume(VolumeId),
+    Volume(Box<VolumeId>),
     /// A secret, config or registry.
-    Secret(SecretId),
+    Secret(Box<SecretId>),
     /// A declarative object, by `KIND/NAME`.
     Object(String),
     /// A cluster event, by its sequence number.

@@ -405,7 +405,7 @@ impl Item {
     pub(super) fn change(&self) -> Change {
         match &self.object {
             Checked::Workload(workload) => Change::Workload(workload.name.clone()),
-            Checked::Secret(secret) => Change::Secret(secret.id.clone()),
+            Checked::Secret(secret) => Change::Secret(Box::new(secret.id.clone())),
             Checked::Object(object) => Change::Object(object.key()),
         }
     }

@@ -36,7 +36,10 @@ macro_rules! stored_as_secret {
         }
 
         fn change(key: &String) -> dray_scheduler_core::Change {
-            dray_scheduler_core::Change::Secret($crate::api::secrets::id_of(SecretKind::$kind, key))
+            dray_scheduler_core::Change::Secret(Box::new($crate::api::secrets::id_of(
+                SecretKind::$kind,
+                key,
+            )))
         }
 
         fn affected(
@@ -249,7 +252,7 @@ pub(super) fn affected(
 ) -> BTreeSet<String> {
     let mut ids: Vec<&SecretId> = changes
         .iter()
-        .filter_map(|change| if let Change::Secret(id) = change { Some(id) } else { None })
+        .filter_map(|change| if let Change::Secret(id) = change { Some(&**id) } else { None })
         .collect();
     if changes.iter().any(|change| {
         matches!(change, Change::Workload(_) | Change::Checkpoint(_) | Change::Object(_))

@@ -233,14 +233,14 @@ impl Kind for wire::Volume {
     }
 
     fn change(id: &VolumeId) -> Change {
-        Change::Volume(id.clone())
+        Change::Volume(Box::new(id.clone()))
     }
 
     fn affected(state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<VolumeId> {
         let mut touched = BTreeSet::new();
         for change in changes {
             match change {
-                Change::Volume(id) => drop(touched.insert(id.clone())),
+                Change::Volume(id) => drop(touched.insert(VolumeId::clone(id))),
                 Change::Task(task) => {
                     touched.extend(state.volumes().of_slot(task).map(|volume| volume.id.clone()))
                 }

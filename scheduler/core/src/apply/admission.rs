@@ -178,7 +178,7 @@ fn check_workloads(before: &State, after: &State, op: &Op) -> Result<(), Refusal
         if let Change::Workload(name) = change {
             names.insert(name);
         } else if let Change::Secret(id) = change {
-            names.extend(after.claimants(&Claim::Secret(id.clone())).map(|user| &user.name));
+            names.extend(after.claimants(&Claim::Secret(*id.clone())).map(|user| &user.name));
         }
     }
 

@@ -52,7 +52,7 @@ impl Rewrites {
     fn count(&mut self, state: &State, changes: &[Change]) -> Result<(), Refusal> {
         for change in changes {
             let Change::Secret(id) = change else { continue };
-            for workload in state.claimants(&Claim::Secret(id.clone())) {
+            for workload in state.claimants(&Claim::Secret(*id.clone())) {
                 if !self.workloads.insert(workload.name.clone()) {
                     self.repeated_bytes +=
                         stored_bytes(&state.tables().templates.get(&workload.name));

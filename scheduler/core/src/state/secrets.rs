@@ -105,7 +105,7 @@ impl State {
         }
 
         self.tables.secrets.insert(id.to_string(), secret);
-        self.changes.push(Change::Secret(id.clone()));
+        self.changes.push(Change::Secret(Box::new(id.clone())));
     }
 
     /// Replaces ciphertexts of a secret. Fingerprints stay, so no workload notices.
@@ -131,7 +131,7 @@ impl State {
 
     pub(crate) fn remove_secret(&mut self, id: &SecretId) {
         self.tables.secrets.remove(&id.to_string());
-        self.changes.push(Change::Secret(id.clone()));
+        self.changes.push(Change::Secret(Box::new(id.clone())));
     }
 
     /// Removes those previous values of a secret that no workload, revision or checkpoint refers to

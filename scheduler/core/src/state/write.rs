@@ -125,7 +125,8 @@ impl State {
         changes.extend(changed_keys(&old.images, &tables.images).map(Change::Image));
         changes.extend(changed_keys(&old.checkpoints, &tables.checkpoints).map(Change::Checkpoint));
         changes.extend(
-            changed_keys(&old.volumes.records, &tables.volumes.records).map(Change::Volume),
+            changed_keys(&old.volumes.records, &tables.volumes.records)
+                .map(|id| Change::Volume(Box::new(id))),
         );
         changes.extend(changed_keys(&old.objects, &tables.objects).map(Change::Object));
 
@@ -614,7 +615,7 @@ impl State {
         self.affected.nodes.extend(volume.replicas().map(|copy| copy.node.clone()));
         self.affected.nodes.extend(volume.bases.iter().map(|base| base.node.clone()));
         self.affect_migration_nodes(|migration| migration.task == volume.id.task);
-        self.changes.push(Change::Volume(volume.id.clone()));
+        self.changes.push(Change::Volume(Box::new(volume.id.clone())));
     }
 
     /// Creates or updates a checkpoint.

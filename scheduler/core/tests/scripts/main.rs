@@ -195,7 +195,7 @@ fn etags_change_with_requests_but_not_with_status() {
 
     let task = Change::Task("redis-0".parse().unwrap());
     let node = Change::Node("node-1".parse().unwrap());
-    let volume = Change::Volume("redis-0/data".parse().unwrap());
+    let volume = Change::Volume(Box::new("redis-0/data".parse().unwrap()));
     let checkpoint = Change::Checkpoint("mine".parse().unwrap());
     let image = Change::Image("redis:7".into());
     let migration = Change::Migration("m-1".parse().unwrap());

@@ -144,7 +144,7 @@ impl CheckedProject {
             let kind =
                 if wanted.kind() == "Config" { SecretKind::Config } else { SecretKind::Secret };
             let id = SecretId { kind, name: namespace::qualify(name, within) };
-            if state.secret(&id).is_none() && !defined.contains(&Change::Secret(id)) {
+            if state.secret(&id).is_none() && !defined.contains(&Change::Secret(Box::new(id))) {
                 let problem = format!(
                     "an external {kind} must be in the project's namespace, and {within} has no \
                      {name}; run {first}`clusterctl -n {within} {kind} create {name} --from-stdin \

@@ -57,7 +57,7 @@ impl<'a> Adoption<'a> {
                 self.locate(id, &others, &all, is_complete);
             } else if let Some(other) = others.first() {
                 let change = format!("{} has another copy, which is kept", other.node);
-                self.note(&Change::Volume(id), change);
+                self.note(&Change::Volume(Box::new(id)), change);
             }
         }
 
@@ -230,7 +230,7 @@ impl<'a> Adoption<'a> {
     }
 
     fn put_located(&mut self, volume: Volume, change: impl Into<String>) {
-        self.note(&Change::Volume(volume.id.clone()), change);
+        self.note(&Change::Volume(Box::new(volume.id.clone())), change);
         self.new.volumes.records.insert(volume.id.clone(), volume);
     }
 
@@ -243,7 +243,7 @@ impl<'a> Adoption<'a> {
                 nodes.entry(volume.id.task.clone()).or_insert_with(|| volume.node.clone()).clone();
             if node != volume.node {
                 self.note(
-                    &Change::Volume(volume.id.clone()),
+                    &Change::Volume(Box::new(volume.id.clone())),
                     "not with its task's other volumes; attach found volumes",
                 );
                 self.new

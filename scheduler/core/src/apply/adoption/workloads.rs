@@ -217,7 +217,7 @@ impl<'a> Adoption<'a> {
                     "the value that {} runs with is lost; set it again before a task restarts",
                     new.name
                 );
-                self.note(&Change::Secret(source.id.clone()), change);
+                self.note(&Change::Secret(Box::new(source.id.clone())), change);
             }
         }
     }
