@@ -1,9 +1,11 @@
 //! Gives out the device numbers of tasks' file systems, and finds the tasks that share one.
 
+use std::sync::Arc;
+
 use dray_model::Task;
 use dray_model::devices::{DEVICE_NUMBERS, DeviceRange};
 use dray_model::ids::{NodeName, TaskId};
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdMap;
 
 use super::State;
 
@@ -16,7 +18,8 @@ const STRIDE: u32 = DEVICE_NUMBERS / CANDIDATES + 2;
 /// The tasks that have each device number. Derived from the cluster state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DeviceIndex {
-    holders: OrdMap<u32, OrdSet<TaskId>>,
+    /// Sorted slices, because a number has too few holders to fill the node of a tree.
+    holders: OrdMap<u32, Arc<[TaskId]>>,
     /// The sum of the sizes of `holders`.
     uses: usize,
 }
@@ -29,22 +32,32 @@ impl DeviceIndex {
         }
 
         for number in old.numbers() {
-            let holders = self.holders.entry(number).or_default();
-            holders.remove(task);
+            let mut holders = self.holders_of(number).to_vec();
+            holders.retain(|holder| holder != task);
             if holders.is_empty() {
                 self.holders.remove(&number);
+            } else {
+                self.holders.insert(number, holders.into());
             }
             self.uses -= 1;
         }
 
         for number in new.numbers() {
-            self.holders.entry(number).or_default().insert(task.clone());
+            let mut holders = self.holders_of(number).to_vec();
+            if let Err(position) = holders.binary_search(task) {
+                holders.insert(position, task.clone());
+            }
+            self.holders.insert(number, holders.into());
             self.uses += 1;
         }
     }
 
-    fn holders(&self, range: DeviceRange) -> impl Iterator<Item = &OrdSet<TaskId>> {
-        range.numbers().filter_map(|number| self.holders.get(&number))
+    fn holders_of(&self, number: u32) -> &[TaskId] {
+        self.holders.get(&number).map_or(&[], |holders| holders)
+    }
+
+    fn holders(&self, range: DeviceRange) -> impl Iterator<Item = &[TaskId]> {
+        range.numbers().map(|number| self.holders_of(number))
     }
 
     /// Finds a little-used range of `count` numbers that `is_free` accepts, searching from `start`.
@@ -61,7 +74,7 @@ impl DeviceIndex {
         for step in 0..CANDIDATES {
             let range =
                 DeviceRange { first: start.wrapping_add(step * STRIDE) % DEVICE_NUMBERS, count };
-            let uses = self.holders(range).map(OrdSet::len).max().unwrap_or(0);
+            let uses = self.holders(range).map(<[TaskId]>::len).max().unwrap_or(0);
             if uses < fewest && is_free(range) {
                 best = range;
                 fewest = uses;
@@ -122,7 +135,7 @@ mod tests {
             index.update(&format!("web-{slot}").parse().unwrap(), DeviceRange::default(), range);
         }
 
-        index.holders.values().map(OrdSet::len).max().unwrap()
+        index.holders.values().map(|holders| holders.len()).max().unwrap()
     }
 
     #[test]

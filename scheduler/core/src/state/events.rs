@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use arcstr::ArcStr;
 use dray_model::event::{Event, shorten};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::{VolumeId, namespace};
@@ -68,8 +69,11 @@ impl EventObject for String {
 #[serde(from = "StoredEvents", into = "StoredEvents")]
 pub struct EventLog {
     kept: OrdMap<u64, Arc<Event>>,
-    /// For each retention limit, the sequence numbers of the events that count against it.
-    buckets: OrdMap<RetentionBucket, OrdSet<u64>>,
+    /// The sequence numbers of each object's events. Most objects have too few for a set of their
+    /// own.
+    by_object: OrdSet<(RetentionBucket, u64)>,
+    /// The sequence numbers of each kind's and each namespace's events.
+    by_group: OrdMap<RetentionBucket, OrdSet<u64>>,
 }
 
 /// Identifies a set of events that share a retention limit.
@@ -77,8 +81,14 @@ pub struct EventLog {
 struct RetentionBucket {
     /// What the events that share this retention limit are about: an object such as `task/web-0`, a
     /// kind such as `task`, or a namespace such as `.shop`.
-    name: Arc<str>,
+    name: ArcStr,
     by_users: bool,
+}
+
+impl RetentionBucket {
+    fn new(name: &str, event: &Event) -> RetentionBucket {
+        RetentionBucket { name: name.into(), by_users: !event.by.is_empty() }
+    }
 }
 
 /// The event log as stored in a Raft snapshot: events keyed by sequence number.
@@ -104,16 +114,20 @@ impl EventLog {
     pub(super) fn push(&mut self, mut event: Event) -> u64 {
         shorten(&mut event.message, MESSAGE_BYTES_MAX);
         let position = self.kept.get_max().map_or(0, |(last, _)| last + 1);
-        let buckets = buckets_of(&event);
-        let (object, _) = &buckets[0];
-        if let Some(earlier) = self.repeated_by(&event, object).and_then(|at| self.remove(at)) {
+        let object = RetentionBucket::new(&event.object, &event);
+        let groups = groups_of(&event);
+        if let Some(earlier) = self.repeated_by(&event, &object).and_then(|at| self.remove(at)) {
             event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
             event.repeats = earlier.repeats + 1;
         }
 
         self.insert(position, event.into());
-        for (bucket, limit) in &buckets {
-            self.trim(bucket, *limit);
+        let surplus: Vec<_> = self.of_object(&object).rev().skip(EVENTS_PER_OBJECT).collect();
+        for position in surplus {
+            self.remove(position);
+        }
+        for (group, limit) in &groups {
+            self.trim(group, *limit);
         }
 
         position
@@ -123,7 +137,7 @@ impl EventLog {
     pub(super) fn forget(&mut self, namespace: &str, index: u64) {
         for by_users in [false, true] {
             let bucket = RetentionBucket { name: format!(".{namespace}").into(), by_users };
-            for position in self.buckets.get(&bucket).cloned().unwrap_or_default() {
+            for position in self.by_group.get(&bucket).cloned().unwrap_or_default() {
                 if self.get(position).is_some_and(|event| event.index < index) {
                     self.remove(position);
                 }
@@ -131,11 +145,17 @@ impl EventLog {
         }
     }
 
+    /// Returns the sequence numbers of an object's events, oldest first.
+    fn of_object(&self, object: &RetentionBucket) -> impl DoubleEndedIterator<Item = u64> {
+        let all = (object.clone(), 0)..=(object.clone(), u64::MAX);
+        self.by_object.range(all).map(|(_, position)| *position)
+    }
+
     fn repeated_by(&self, new: &Event, object: &RetentionBucket) -> Option<u64> {
         let is_same = |old: &Event| {
             (&old.reason, &old.message, &old.by) == (&new.reason, &new.message, &new.by)
         };
-        let last = self.buckets.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
+        let last = self.of_object(object).rev().take(REPEAT_WITHIN_EVENTS);
         let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
         let later = same.next()?;
         let _earlier = same.next()?;
@@ -153,53 +173,55 @@ impl EventLog {
     /// whether caused by a user or by the system.
     fn last_of(&self, object: &str) -> Option<u64> {
         let last = |by_users| {
-            self.buckets.get(&RetentionBucket { name: object.into(), by_users })?.get_max().copied()
+            self.of_object(&RetentionBucket { name: object.into(), by_users }).next_back()
         };
         last(true).max(last(false))
     }
 
     fn trim(&mut self, bucket: &RetentionBucket, limit: usize) {
         while let Some(&oldest) =
-            self.buckets.get(bucket).filter(|all| all.len() > limit).and_then(OrdSet::get_min)
+            self.by_group.get(bucket).filter(|all| all.len() > limit).and_then(OrdSet::get_min)
         {
             self.remove(oldest);
         }
     }
 
     fn insert(&mut self, position: u64, event: Arc<Event>) {
-        for (bucket, _) in buckets_of(&event) {
-            self.buckets.entry(bucket).or_default().insert(position);
+        self.by_object.insert((RetentionBucket::new(&event.object, &event), position));
+        for (bucket, _) in groups_of(&event) {
+            self.by_group.entry(bucket).or_default().insert(position);
         }
         self.kept.insert(position, event);
     }
 
     fn remove(&mut self, position: u64) -> Option<Arc<Event>> {
         let event = self.kept.remove(&position)?;
-        for (bucket, _) in buckets_of(&event) {
+        self.by_object.remove(&(RetentionBucket::new(&event.object, &event), position));
+        for (bucket, _) in groups_of(&event) {
             if self
-                .buckets
+                .by_group
                 .get_mut(&bucket)
                 .is_some_and(|all| all.remove(&position).is_some() && all.is_empty())
             {
-                self.buckets.remove(&bucket);
+                self.by_group.remove(&bucket);
             }
         }
         Some(event)
     }
 }
 
-/// Returns the buckets that an event counts against, with their limits. The first is its object's.
-fn buckets_of(event: &Event) -> Vec<(RetentionBucket, usize)> {
-    let bucket = |name: &str| RetentionBucket { name: name.into(), by_users: !event.by.is_empty() };
-
-    let mut buckets = vec![(bucket(&event.object), EVENTS_PER_OBJECT)];
-    if let Some(name) =
-        namespace::of_object(&event.object).filter(|name| *name != namespace::DEFAULT)
+/// Returns the buckets of an event's namespace and kind, with their limits.
+fn groups_of(event: &Event) -> Vec<(RetentionBucket, usize)> {
+    let mut groups = Vec::new();
+    if let Some(name) = namespace::of_object(&event.object)
+        && name != namespace::DEFAULT
     {
-        buckets.push((bucket(&format!(".{name}")), EVENTS_PER_NAMESPACE));
+        groups.push((RetentionBucket::new(&format!(".{name}"), event), EVENTS_PER_NAMESPACE));
     }
-    buckets.push((bucket(event.object.split('/').next().unwrap_or_default()), EVENTS_PER_KIND));
-    buckets
+
+    let kind = event.object.split('/').next().unwrap_or_default();
+    groups.push((RetentionBucket::new(kind, event), EVENTS_PER_KIND));
+    groups
 }
 
 impl From<StoredEvents> for EventLog {
