@@ -112,7 +112,7 @@ impl TaskAssignment {
 }
 
 /// A volume that belongs to a task.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct VolumeAssignment {
     /// The volume's name in the task's template.
     pub name: String,
@@ -245,7 +245,7 @@ pub struct PeerNode {
 }
 
 /// A container image, and the nodes that it can be fetched from.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ImageAssignment {
     /// The container image's name in the cluster.
     pub reference: String,

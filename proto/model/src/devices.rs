@@ -15,7 +15,7 @@ pub const DEVICE_NUMBERS: u32 = 4096;
 const SYSTEMD_MOUNTS: usize = 3;
 
 /// Consecutive numbers below [`DEVICE_NUMBERS`], one for each root and tmpfs mount of a task.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DeviceRange {
     pub first: u32,
     pub count: u32,

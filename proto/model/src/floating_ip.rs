@@ -21,7 +21,7 @@ pub enum FloatingIpRequest {
 }
 
 /// A task's floating IP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FloatingIp {
     pub address: Ipv4Addr,
     /// The network of the address's pool.

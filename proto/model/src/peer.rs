@@ -10,7 +10,7 @@ use crate::namespace;
 use crate::text::string_conversions;
 
 /// Who may connect to a workload.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Peer {
     /// `node`: host processes on the nodes.

@@ -94,7 +94,7 @@ pub struct WorkloadSpec<T = Template> {
 }
 
 /// A task's ingress and egress rules and host aliases. They can change while the task runs.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NetworkPolicy {
     /// Who may connect. `None` allows all.
     pub allow_from: Option<BTreeSet<Peer>>,
@@ -113,7 +113,7 @@ impl NetworkPolicy {
 }
 
 /// Which hosts outside the cluster a task may connect to.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Egress {
     /// Allow every destination that the node can reach.
@@ -899,7 +899,7 @@ impl CheckpointPolicy {
 }
 
 /// What happens to a task whose node is lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeLossPolicy {
     /// Restart the task on another node, with its volume replicas or else with empty volumes.

@@ -72,7 +72,7 @@ impl Task {
 }
 
 /// The state that the scheduler wants a task to be in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DesiredState {
     /// Keep the task running.
     Run,

@@ -1,8 +1,11 @@
 //! What the leader remembers of the assignment that it has last sent to a node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hash;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+
+use siphasher::sip128::{Hasher128, SipHasher};
 
 use super::{
     Assignment, AssignmentDiff, CheckpointAssignment, ImageAssignment, MigrationAssignment,
@@ -10,6 +13,7 @@ use super::{
 };
 use crate::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use crate::node::NodeSettings;
+use crate::spec::Template;
 use crate::volume::VolumeDir;
 use crate::workload::WorkloadSettings;
 
@@ -18,7 +22,7 @@ use crate::workload::WorkloadSettings;
 #[derive(Debug, Default)]
 pub struct SentAssignment {
     pub generation: u64,
-    tasks: Entries<TaskId, TaskAssignment>,
+    tasks: Entries<TaskId, SentTask>,
     migrations: Entries<MigrationId, MigrationAssignment>,
     routes: Entries<Ipv4Addr, Ipv4Addr>,
     peers: Entries<NodeName, PeerNode>,
@@ -33,6 +37,15 @@ pub struct SentAssignment {
 /// The entries of a map, sorted by key.
 type Entries<K, V> = Box<[(K, V)]>;
 
+/// Enough of a [`TaskAssignment`] to tell whether it has changed, in a tenth of the space.
+#[derive(Debug, PartialEq, Eq)]
+struct SentTask {
+    /// Shared with the cluster state, and too large to hash for each diff.
+    template: Arc<Template>,
+    /// A 128-bit hash of the other fields.
+    digest: [u8; 16],
+}
+
 impl SentAssignment {
     /// Returns the diff that turns this assignment into `next`.
     pub fn diff(&self, next: &Assignment) -> AssignmentDiff {
@@ -42,7 +55,7 @@ impl SentAssignment {
             base: self.generation,
             generation: next.generation,
             position: next.position,
-            tasks: diff_map(&self.tasks, &next.tasks),
+            tasks: diff_map_by(&self.tasks, &next.tasks, |sent, task| *sent == task.into()),
             migrations: diff_map(&self.migrations, &next.migrations),
             routes: diff_map(&self.routes, &next.routes),
             peers: diff_map(&self.peers, &next.peers),
@@ -58,9 +71,11 @@ impl SentAssignment {
 
 impl From<Assignment> for SentAssignment {
     fn from(assignment: Assignment) -> SentAssignment {
+        let tasks = assignment.tasks.iter().map(|(id, task)| (id.clone(), task.into()));
+
         SentAssignment {
             generation: assignment.generation,
-            tasks: entries(assignment.tasks),
+            tasks: entries(tasks),
             migrations: entries(assignment.migrations),
             routes: entries(assignment.routes),
             peers: entries(assignment.peers),
@@ -74,7 +89,44 @@ impl From<Assignment> for SentAssignment {
     }
 }
 
-fn entries<K, V>(map: BTreeMap<K, V>) -> Entries<K, V> {
+impl From<&TaskAssignment> for SentTask {
+    fn from(assignment: &TaskAssignment) -> SentTask {
+        // Every field is named, so that the compiler reports a new one.
+        let TaskAssignment {
+            task,
+            epoch,
+            revision,
+            template,
+            ip,
+            devices,
+            desired,
+            image,
+            secondary_images,
+            on_node_loss,
+            lease_ms,
+            restarts,
+            restore,
+            volumes,
+            finished,
+            paused,
+            network,
+            floating_ip,
+        } = assignment;
+
+        let mut hasher = SipHasher::new();
+        (task, epoch, revision, desired, restarts, restore, finished, paused).hash(&mut hasher);
+        (image, secondary_images, volumes, devices).hash(&mut hasher);
+        (ip, floating_ip, network, on_node_loss, lease_ms).hash(&mut hasher);
+
+        SentTask { template: template.clone(), digest: hasher.finish128().as_bytes() }
+    }
+}
+
+fn entries<K, V>(
+    map: impl IntoIterator<Item = (K, V), IntoIter: ExactSizeIterator>,
+) -> Entries<K, V> {
+    let map = map.into_iter();
+
     // `collect` would allocate room for at least four entries, and shrink that afterwards.
     let mut entries = Vec::with_capacity(map.len());
     entries.extend(map);
@@ -86,6 +138,14 @@ fn diff_map<K: Ord + Clone, V: PartialEq + Clone>(
     old: &[(K, V)],
     new: &BTreeMap<K, V>,
 ) -> BTreeMap<K, Option<V>> {
+    diff_map_by(old, new, V::eq)
+}
+
+fn diff_map_by<K: Ord + Clone, S, V: Clone>(
+    old: &[(K, S)],
+    new: &BTreeMap<K, V>,
+    is_unchanged: fn(&S, &V) -> bool,
+) -> BTreeMap<K, Option<V>> {
     let mut diff = BTreeMap::new();
 
     for (key, _) in old {
@@ -96,7 +156,7 @@ fn diff_map<K: Ord + Clone, V: PartialEq + Clone>(
 
     for (key, value) in new {
         let position = old.binary_search_by_key(&key, |(key, _)| key);
-        if !position.is_ok_and(|position| old[position].1 == *value) {
+        if !position.is_ok_and(|position| is_unchanged(&old[position].1, value)) {
             diff.insert(key.clone(), Some(value.clone()));
         }
     }
