@@ -400,10 +400,13 @@ pub struct TaskReport {
     pub epoch: Epoch,
     pub phase: TaskPhase,
     /// Human-readable reason why the task is not running or not ready.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub message: String,
     /// Number of restarts since the task was placed.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub restarts: u32,
     /// How the task's container last exited.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub last_exit: Option<Exit>,
     /// When the task entered its phase, in Unix milliseconds.
     pub since_ms: u64,
