@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::limits::{Budget, VALUE_BYTES};
 use crate::node::normalize_path;
 use crate::source::{FILES_MAX, FileKind, IGNORED_FILES, ListedFile, Permissions, Source};
 use crate::{ComposeOptions, Variables};
@@ -35,13 +36,18 @@ pub enum Attachment {
 pub(crate) struct BundleSource<'a> {
     variables: &'a Variables,
     attachments: BTreeMap<PathBuf, &'a Attachment>,
+    budget: &'a Budget,
 }
 
 impl<'a> BundleSource<'a> {
-    pub(crate) fn new(bundle: &'a Bundle) -> BundleSource<'a> {
+    pub(crate) fn new(bundle: &'a Bundle, budget: &'a Budget) -> BundleSource<'a> {
         let absolute = |path| normalize_path(&bundle.directory.join(path));
         let attachments = bundle.attachments.iter().map(|(path, one)| (absolute(path), one));
-        BundleSource { variables: &bundle.options.environment, attachments: attachments.collect() }
+        BundleSource {
+            variables: &bundle.options.environment,
+            attachments: attachments.collect(),
+            budget,
+        }
     }
 
     /// Iterates over the attachments at and below `top`. Paths are ordered by their components, so
@@ -80,6 +86,10 @@ impl Source for BundleSource<'_> {
 
         let mut files = Vec::new();
         for (path, attachment) in self.below(top) {
+            // Every bind mount may look at every attachment, even if it lists none.
+            let spent = self.budget.spend(VALUE_BYTES + path.as_os_str().len());
+            spent.map_err(|problem| io::Error::other(problem.text))?;
+
             if let Attachment::File { content, permissions } = attachment
                 && !path.strip_prefix(top).is_ok_and(is_ignored)
             {

@@ -18,7 +18,7 @@ pub(crate) struct Inputs<'a> {
     pub(crate) source: &'a dyn Source,
     /// The working directory.
     pub(crate) directory: &'a Path,
-    pub(crate) budget: Budget,
+    pub(crate) budget: &'a Budget,
 }
 
 /// The variables that a Compose file sees.

@@ -193,7 +193,7 @@ pub fn convert(
     })?;
 
     let source = LocalSource::new(&options.environment);
-    let project = convert_from(&source, &directory, files, options)?;
+    let project = convert_from(&source, &directory, files, options, &Budget::default())?;
 
     let (environment, attachments) = source.finish();
     let options = ComposeOptions { environment, ..options.clone() };
@@ -206,7 +206,9 @@ impl Bundle {
     /// # Errors
     /// Returns a diagnostic for every invalid or unsupported setting, and every missing attachment.
     pub fn convert(&self) -> Result<Project, Vec<Diagnostic>> {
-        convert_from(&BundleSource::new(self), &self.directory, &self.files, &self.options)
+        let budget = Budget::default();
+        let source = BundleSource::new(self, &budget);
+        convert_from(&source, &self.directory, &self.files, &self.options, &budget)
     }
 }
 
@@ -215,8 +217,9 @@ fn convert_from(
     directory: &Path,
     files: &[(PathBuf, String)],
     options: &ComposeOptions,
+    budget: &Budget,
 ) -> Result<Project, Vec<Diagnostic>> {
-    let inputs = Inputs { source, directory, budget: Budget::default() };
+    let inputs = Inputs { source, directory, budget };
     let mut report = Diagnostics::default();
     let merged = read::project(&inputs, files, options, &mut report);
     // Converting an incomplete tree would only produce follow-up errors for the same mistakes.

@@ -8,7 +8,7 @@ use std::cell::Cell;
 
 use crate::node::{Node, Result, SourceLocation, Value};
 
-/// The budget of one conversion, which is room for a hundred thousand values.
+/// The budget of one conversion, which is room for about a hundred thousand values.
 const BUDGET_BYTES: usize = 32 << 20;
 /// About what one value of a tree takes in memory, without its texts.
 pub(crate) const VALUE_BYTES: usize = 192;
@@ -25,6 +25,8 @@ pub(crate) const ITEMS_MAX: usize = 4096;
 pub(crate) const SERVICES_MAX: usize = 256;
 /// Maximum length of a key, and of the project's name.
 pub(crate) const KEY_BYTES_MAX: usize = 256;
+/// Maximum length of a path, which is Linux's `PATH_MAX`.
+pub(crate) const PATH_BYTES_MAX: usize = 4096;
 
 /// The keys of a service whose values are compared with those of all other services.
 const COMPARED_KEYS: &str = "configs container_name depends_on deploy.labels external_links \

@@ -5,6 +5,8 @@ use std::fmt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use crate::limits::PATH_BYTES_MAX;
+
 /// A YAML value. One in a mapping is located at its key.
 pub(crate) type Node = dray_yaml::Node<SourceLocation>;
 pub(crate) type Value = dray_yaml::Value<SourceLocation>;
@@ -77,9 +79,6 @@ pub(crate) fn choice<T: Copy>(node: &Node, table: &[(&str, T)]) -> Result<T> {
 /// Resolves a YAML scalar to an absolute path, relative to its Compose file's directory. `~`
 /// expands to the user's home directory.
 pub(crate) fn resolve_path(node: &Node) -> Result<PathBuf> {
-    /// Linux's `PATH_MAX`.
-    const PATH_BYTES_MAX: usize = 4096;
-
     let path = Path::new(node.text()?);
     let ComposeFile { dir, home, .. } = &*node.location.file;
     let (start, rest) = match (path.strip_prefix("~"), home) {

@@ -113,7 +113,7 @@ fn dir_of(inputs: &Inputs<'_>, file: &Path) -> PathBuf {
 fn parse(inputs: &Inputs<'_>, path: &Path, text: &str, dir: &Path) -> Result<Vec<Node>> {
     let home = inputs.budget.variable(|| inputs.source.variable("HOME")).map(PathBuf::from);
     let file = ComposeFile { name: inputs.display(path), dir: dir.into(), home };
-    yaml::documents(&Arc::new(file), text, &inputs.budget)
+    yaml::documents(&Arc::new(file), text, inputs.budget)
 }
 
 /// Adds the variables of env files to `outer`, which takes precedence. If `files` is empty, reads
@@ -131,7 +131,7 @@ fn with_files<'a>(
         let known = |name: &str| {
             outer.get(name).or_else(|| inputs.budget.variable(|| all.get(name).cloned()))
         };
-        let found = dotenv::parse(&file, &inputs.text(path, &file)?, &known, &inputs.budget)?;
+        let found = dotenv::parse(&file, &inputs.text(path, &file)?, &known, inputs.budget)?;
         all.extend(found);
     }
 

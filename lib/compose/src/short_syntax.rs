@@ -58,7 +58,7 @@ impl<'a> ShortMount<'a> {
     /// # Errors
     /// Fails for too many parts, an empty source, or an unknown option.
     pub fn parse(text: &'a str) -> Result<Self, String> {
-        let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
+        let (source, target, options) = match text.splitn(4, ':').collect::<Vec<_>>()[..] {
             [target] => ("", target, "rw"),
             [source, target] if !source.is_empty() => (source, target, "rw"),
             [source, target, options] if !source.is_empty() => (source, target, options),

@@ -365,6 +365,15 @@ fn small_files_with_huge_effects_are_refused() {
     for n in 0..30 {
         attachments.push((format!("{n}.yaml"), format!("include: [{0}.yaml, {0}.yaml]", n + 1)));
     }
+    for n in 0..64 {
+        attachments.push((format!("d/sub/{n}"), "x".to_owned()));
+    }
+    for n in 0..1000 {
+        attachments.push((format!("ignored/.git/{n}"), String::new()));
+    }
+    let aliases = many(100, &|_| "*a".into());
+    let merging = format!("x-a: &a {{x-b: {}}}\n<<: [[{aliases}]]", "x".repeat(100_000));
+    attachments.push(("merging.yaml".to_owned(), merging));
     let attachments: Vec<_> = attachments.iter().map(|(path, text)| (&**path, &**text)).collect();
 
     let wide = format!("command: [{}]", many(1000, &|_| "x".into()));
@@ -373,8 +382,19 @@ fn small_files_with_huge_effects_are_refused() {
         0 => "volumes: [/v]".into(),
         _ => format!("volumes_from: [s{0}, s{0}]", n - 1),
     };
+    let inherited = |mount: &str| {
+        let from = many(300, &|_| "a".into());
+        service(&format!("volumes: [{mount}]\n  b: {{image: i, volumes_from: [{from}]}}"))
+    };
+    let listing = format!("volumes: [{}]", many(500, &|n| format!("'./ignored:/{n}'")));
 
     for (text, wanted) in [
+        (inherited("'./d:/$V18:ro'"), "the target exceeds 4096 bytes"),
+        (inherited("{type: tmpfs, target: /$V18}"), "the target exceeds 4096 bytes"),
+        (inherited("'./d:/$V11:ro'"), "too large"),
+        (inherited("{type: tmpfs, target: /t, tmpfs: {size: $V18}}"), "too large"),
+        (service(&listing), "too large"),
+        (format!("include: [{}]", many(10, &|_| "merging.yaml".into())), "too large"),
         ("include: [0.yaml]".into(), "too large"),
         (services(100, &|_| "user: $V20".into()), "too large"),
         (services(100, &|_| "env_file: large".into()), "too large"),

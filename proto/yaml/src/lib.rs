@@ -15,4 +15,4 @@ mod parser;
 mod read;
 
 pub use node::{Diagnostic, MergeMode, Node, Value};
-pub use parser::{Position, Positions, parse};
+pub use parser::{Position, Positions, parse, parse_with_cost};

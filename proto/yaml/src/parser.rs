@@ -37,6 +37,15 @@ pub struct Positions {
 /// # Errors
 /// Fails on a syntax error, and if the result would be too large.
 pub fn parse(text: &str) -> Result<Vec<Node>> {
+    parse_with_cost(text).map(|(documents, _)| documents)
+}
+
+/// Like [`parse`], and also returns how many bytes of values were built. That can far exceed the
+/// size of the documents, because merge keys drop duplicates.
+///
+/// # Errors
+/// Fails on a syntax error, and if the result would be too large.
+pub fn parse_with_cost(text: &str) -> Result<(Vec<Node>, usize)> {
     let mut builder = Builder::default();
     for event in Parser::new_from_str(text) {
         let (event, span) =
@@ -45,7 +54,7 @@ pub fn parse(text: &str) -> Result<Vec<Node>> {
     }
 
     builder.documents.retain(|document| !document.is_null());
-    Ok(builder.documents)
+    Ok((builder.documents, builder.bytes))
 }
 
 fn position(marker: &Marker) -> Position {
@@ -199,7 +208,7 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
         };
 
         if name == "<<" {
-            inherited.extend(merged(value)?);
+            collect_merged(value, &mut inherited)?;
         } else {
             value.location.key = key.location.value;
             entries.push((name, value));
@@ -214,13 +223,24 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
     Ok(entries)
 }
 
-/// Returns the entries that the value of a `<<` key merges in.
-fn merged(node: Node) -> Result<Vec<(String, Node)>> {
+/// Appends the entries that the value of a `<<` key merges in to `inherited`.
+fn collect_merged(node: Node, inherited: &mut Vec<(String, Node)>) -> Result<()> {
     match node.value {
-        Value::Map(entries) => Ok(entries),
-        Value::List(maps) => Ok(maps.into_iter().map(merged).collect::<Result<Vec<_>>>()?.concat()),
-        _ => Err(error_at(node.location.value, "`<<` takes a mapping or a list of mappings")),
+        Value::Map(entries) => inherited.extend(entries),
+        Value::List(maps) => {
+            for map in maps {
+                collect_merged(map, inherited)?;
+            }
+        }
+        _ => {
+            return Err(error_at(
+                node.location.value,
+                "`<<` takes a mapping or a list of mappings",
+            ));
+        }
     }
+
+    Ok(())
 }
 
 #[cfg(test)]
@@ -244,6 +264,15 @@ mod tests {
         let expected = parse("{a: 3, b: 2}").unwrap();
 
         assert!(documents[0].get("own") == expected.first());
+    }
+
+    #[test]
+    fn first_merged_key_wins_and_dropped_ones_have_a_cost() {
+        let text = format!("<<: [[{{a: 1}}], [[{{a: {}, b: 2}}]]]", "x".repeat(10_000));
+        let (documents, bytes) = parse_with_cost(&text).unwrap();
+
+        assert!(documents == parse("{a: 1, b: 2}").unwrap());
+        assert!(bytes > 10_000);
     }
 
     #[test]

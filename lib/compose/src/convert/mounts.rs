@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use super::build_context::build_context;
 use super::{Context, Service, copy_fields, is_external, sanitize_name, units};
 use crate::inputs::Inputs;
-use crate::limits::ITEMS_MAX;
+use crate::limits::{Budget, ITEMS_MAX, PATH_BYTES_MAX};
 use crate::node::{Node, Result, resolve_path};
 use crate::read::merge;
 use crate::short_syntax::VOLUME_RESERVE;
@@ -57,7 +57,14 @@ impl Mount<'_> {
     }
 
     pub(super) fn is_nested_in(&self, outer: &Mount<'_>) -> bool {
-        self.target != outer.target && Path::new(self.target).starts_with(outer.target)
+        self.target != outer.target && outer.covers(self.target)
+    }
+
+    /// Whether a normalized path is at or below the target. This compares texts, because comparing
+    /// components is too slow for all pairs of mounts.
+    fn covers(&self, path: &str) -> bool {
+        let rest = path.strip_prefix(self.target.trim_end_matches('/'));
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
     fn is_volume(&self) -> bool {
@@ -67,20 +74,26 @@ impl Mount<'_> {
 
 /// Parses a Compose service's own `volumes`, excluding `volumes_from`.
 pub(super) fn parse<'a>(inputs: &Inputs<'_>, service: &'a Node) -> Result<Vec<Mount<'a>>> {
-    let mount = |node| {
+    let mut mounts = Vec::new();
+    for node in service.items_at("volumes")? {
         let source = source(inputs, node, service)?;
-        Ok(Mount {
-            node,
-            target: node.required("target")?.text()?,
-            read_only: node.is_on("read_only")?,
-            source,
-        })
-    };
-    service.items_at("volumes")?.iter().map(mount).collect()
+        let target = node.required("target")?.text()?;
+        if target.len() > PATH_BYTES_MAX {
+            return Err(node.diagnostic(format!("the target exceeds {PATH_BYTES_MAX} bytes")));
+        }
+
+        mounts.push(Mount { node, target, read_only: node.is_on("read_only")?, source });
+    }
+
+    Ok(mounts)
 }
 
 /// Returns the mounts that a Compose service inherits from other services through `volumes_from`.
-pub(super) fn inherited<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Result<Vec<Mount<'a>>> {
+pub(super) fn inherited<'a>(
+    service: &Service<'a>,
+    all: &[Service<'a>],
+    budget: &Budget,
+) -> Result<Vec<Mount<'a>>> {
     let mut found = Vec::new();
     for from in service.node.items_at("volumes_from")? {
         let (name, mode) = from.text()?.split_once(':').unwrap_or((from.text()?, "rw"));
@@ -92,11 +105,13 @@ pub(super) fn inherited<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Resul
             )));
         }
 
-        let free =
-            theirs.filter(|mount| service.mounts.iter().all(|own| own.target != mount.target));
-        found.extend(
-            free.map(|mount| Mount { read_only: mount.read_only || mode == "ro", ..mount.clone() }),
-        );
+        for mount in theirs {
+            // The mount is converted again for this service, which may copy all of its values.
+            budget.spend_on(mount.node)?;
+            if service.mounts.iter().all(|own| own.target != mount.target) {
+                found.push(Mount { read_only: mount.read_only || mode == "ro", ..mount.clone() });
+            }
+        }
         if found.len() > ITEMS_MAX {
             return Err(from.diagnostic(format!("the service has more than {ITEMS_MAX} mounts")));
         }

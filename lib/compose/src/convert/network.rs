@@ -41,7 +41,7 @@ pub(super) fn connect(
     }
 
     let names = own.iter().map(|(name, _)| *name).collect();
-    let peers = add_peer_aliases(&names, groups, spec, &cx.inputs.budget)?;
+    let peers = add_peer_aliases(&names, groups, spec, cx.inputs.budget)?;
     if !is_open {
         spec.set("allowFrom", spec.with_texts(peers));
     }

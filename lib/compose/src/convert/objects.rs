@@ -210,9 +210,9 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
             cx.merged.variables.get(name).or_else(|| inputs.budget.variable(earlier))
         };
         let found = if is_raw {
-            dotenv::parse_raw(&text, &inputs.budget)?
+            dotenv::parse_raw(&text, inputs.budget)?
         } else {
-            dotenv::parse(&inputs.location(&path), &text, &known, &inputs.budget)?
+            dotenv::parse(&inputs.location(&path), &text, &known, inputs.budget)?
         };
 
         if all.len() + found.len() > ITEMS_MAX {

@@ -63,7 +63,7 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
         let ends = all.any(|need| {
             need.on == services[at].name && need.condition == DependencyCondition::Completed
         });
-        let borrowed = mounts::inherited(&services[at], &services)?;
+        let borrowed = mounts::inherited(&services[at], &services, cx.inputs.budget)?;
         services[at].runs_to_completion = ends;
         services[at].mounts.extend(borrowed);
 

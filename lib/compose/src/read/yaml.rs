@@ -17,9 +17,9 @@ type ParsedValue = dray_yaml::Value<Positions>;
 
 /// Parses a file into its non-empty YAML documents.
 pub(super) fn documents(file: &Arc<ComposeFile>, text: &str, budget: &Budget) -> Result<Vec<Node>> {
-    let parsed = dray_yaml::parse(text)
+    let (parsed, built_bytes) = dray_yaml::parse_with_cost(text)
         .map_err(|error| location(file, error.location, "").diagnostic(error.text))?;
-    budget.spend(DOCUMENT_BYTES * parsed.len().max(1))?;
+    budget.spend(built_bytes + DOCUMENT_BYTES * parsed.len().max(1))?;
 
     let mut documents = Vec::new();
     for document in parsed {

@@ -8,6 +8,7 @@ use super::Mount;
 use crate::convert::objects::{DataKind, OBJECT_BYTES_MAX, key_for};
 use crate::convert::{Context, Service, sanitize_name};
 use crate::inputs::Inputs;
+use crate::limits::VALUE_BYTES;
 use crate::node::{Node, Result, normalize_path};
 use crate::source::{FILES_MAX, ListedFile};
 
@@ -44,7 +45,10 @@ pub(super) fn convert(
     for file in &found {
         let below = file.path.strip_prefix(source).unwrap_or(&file.path).to_string_lossy();
         let target = normalize_path(&Path::new(mount.target).join(&*below));
-        if inner.iter().any(|other| target.starts_with(other.target)) {
+        let target = target.to_string_lossy();
+        // Each file repeats the mount's target, so it is charged before the next is generated.
+        cx.inputs.budget.spend(VALUE_BYTES + target.len())?;
+        if inner.iter().any(|other| other.covers(&target)) {
             continue;
         }
 
@@ -56,7 +60,7 @@ pub(super) fn convert(
             cx.inputs.bytes(&file.path, OBJECT_BYTES_MAX, &node.location)?,
             node,
         )?;
-        entries.push(entry(&target.to_string_lossy(), &from, file));
+        entries.push(entry(&target, &from, file));
     }
 
     if !mount.read_only {
