@@ -17,7 +17,7 @@ use tonic::Status;
 /// Maximum number of a user's open calls, including streams.
 const CALLS_MAX: usize = 4096;
 const TENANT_CALLS_MAX: usize = 256;
-/// Maximum number of a tenant's heavy calls: large requests and transfers of files.
+/// Maximum number of a tenant's heavy calls: large requests, applies and transfers of files.
 const HEAVY_CALLS_MAX: usize = 8;
 /// A tenant gets one part in this many of a CPU. A write costs the other schedulers about as much
 /// again.
@@ -115,8 +115,8 @@ impl Share {
         if self.heavy_call.is_none() {
             let permit = self.account.heavy_calls.clone().try_acquire_owned().map_err(|_| {
                 Reason::Overloaded.status(format!(
-                    "a user may have {HEAVY_CALLS_MAX} large requests, copies and exports at \
-                     once; retry later"
+                    "a user may have {HEAVY_CALLS_MAX} large requests, applies, copies and \
+                     exports at once; retry later"
                 ))
             })?;
             self.heavy_call = Some(permit);

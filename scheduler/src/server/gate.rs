@@ -51,6 +51,8 @@ const REJECTIONS_PER_MINUTE: usize = 10;
 /// The calls that hold a thread or a process on a node. They count as heavy.
 const FILE_CALLS: [&str; 5] =
     ["CopyIn", "CopyOut", "ListFileChanges", "ExportCheckpoint", "ExportVolume"];
+/// So do the calls that expand a short text, and keep the result for as long as they are open.
+const EXPANDING_CALLS: [&str; 2] = ["Apply", "ApplyCompose"];
 /// So does a call with a larger request than this.
 const LARGE_REQUEST_BYTES: usize = 64 << 10;
 /// Room for gRPC's framing.
@@ -171,6 +173,9 @@ impl Gate {
         if is_tenant && FILE_CALLS.contains(&call) {
             share.count_as_heavy()?;
             cost += FILE_CALL_COST;
+        }
+        if is_tenant && EXPANDING_CALLS.contains(&call) {
+            share.count_as_heavy()?;
         }
         if is_tenant && dray_api::route::has_single_request(call) {
             let body = std::mem::take(request.body_mut());

@@ -32,7 +32,7 @@ fn request(other: &str) -> wire::ApplyComposeRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn project_is_checked_and_applied_in_order() {
-    let (_lab, admin) = TestCluster::start_single().await;
+    let (lab, admin) = TestCluster::start_single().await;
     let apply = async |request: wire::ApplyComposeRequest| {
         let mut client = ComposeServiceClient::new(admin.clone());
         let responses = client.apply_compose(request).await?.into_inner();
@@ -71,4 +71,14 @@ async fn project_is_checked_and_applied_in_order() {
     WorkloadServiceClient::new(admin.clone()).put_workload(workload("own.shop", 0)).await.unwrap();
     let refused = apply(request("own: {image: i}")).await.unwrap_err();
     assert!(refused.message().contains("does not belong to this project"), "{refused}");
+
+    // Each of these calls waits for `db`, and so keeps its expanded project.
+    let token = lab.put_user("ann", &["operator:shop"]).await.text;
+    let mut tenant = ComposeServiceClient::new(lab.anonymous(1).with_token(&token).unwrap());
+    let waiting = request("web: {image: i, depends_on: [db]}");
+    let mut open_calls = Vec::new();
+    for _ in 0..8 {
+        open_calls.push(tenant.apply_compose(waiting.clone()).await.unwrap());
+    }
+    assert_eq!(reason(tenant.apply_compose(waiting).await.map(drop)), Reason::Overloaded);
 }
