@@ -14,6 +14,7 @@ mod request;
 mod volumes;
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dray_api::Object as _;
@@ -38,7 +39,8 @@ use crate::cluster::RpcResult;
 /// An authorized call, and the stream of its responses.
 struct Deployment {
     api: Api,
-    project: CheckedProject,
+    project: Arc<CheckedProject>,
+    /// The reassignments that were authorized. Some may be obsolete by the time they are due.
     volumes: VolumePlan,
     /// The limit of each pull and each wait.
     timeout: Duration,
@@ -68,7 +70,7 @@ impl ComposeService for Api {
         let planning = self.compute(u64::MAX, move || {
             let project = CheckedProject::new(converted, documents, &state, is_dry_run)?;
             let volumes = VolumePlan::new(&project, &state)?;
-            Ok::<_, Status>((project, volumes))
+            Ok::<_, Status>((Arc::new(project), volumes))
         });
         let (project, volumes) = planning.await??;
 

@@ -69,6 +69,11 @@ impl CheckedProject {
         self.items.iter().filter_map(Item::workload)
     }
 
+    /// Whether a workload is generated from the Compose files, and not one of the other documents.
+    pub(super) fn generates(&self, name: &WorkloadName) -> bool {
+        name.namespace() == self.converted.name && self.converted.workload(name.short()).is_some()
+    }
+
     /// Returns the project's workload that an item was generated from.
     pub(super) fn service(&self, position: usize) -> Option<&dray_compose::Workload> {
         match &self.origins[position] {
@@ -103,7 +108,7 @@ impl CheckedProject {
     }
 
     /// Finds the workloads, secrets and configs that exist, but that the project didn't create.
-    fn foreign_objects(&self, state: &State) -> Vec<Violation> {
+    pub(super) fn foreign_objects(&self, state: &State) -> Vec<Violation> {
         let mut violations = Vec::new();
         for (item, origin) in self.items.iter().zip(&self.origins) {
             let ItemOrigin::Generated(manifest) = origin else { continue };
@@ -170,7 +175,7 @@ impl CheckedProject {
         orphans
     }
 
-    fn owns(&self, workload: &Workload) -> bool {
+    pub(super) fn owns(&self, workload: &Workload) -> bool {
         workload.labels.get(PROJECT_LABEL) == Some(&self.converted.name)
     }
 }

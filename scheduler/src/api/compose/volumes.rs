@@ -12,21 +12,23 @@
 //!
 //! Every step is derived from the cluster state, so the next call completes an interrupted one.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use dray_model::spec::WorkloadSpec;
 use dray_model::{NodeName, TaskId, Volume, VolumeId, WorkloadName};
 use dray_proto::status::{Reason, with_message};
 use dray_proto::time::duration;
 use dray_proto::v1 as wire;
-use dray_scheduler_core::{Op, Refusal, State};
+use dray_scheduler_core::{Change, Op, Refusal, State};
 use tonic::Status;
 use wire::apply_response::Message;
 
 use super::Deployment;
 use super::project::CheckedProject;
 use crate::api::WriteOptions;
-use crate::api::error::refusal_status;
-use crate::api::kind::RECHECK_INTERVAL;
+use crate::api::error::{check_violations, refusal_status};
+use crate::api::kind::{RECHECK_INTERVAL, if_match};
 
 /// A workload's name and the names of the volumes it mounts.
 type Mounts<'a> = (WorkloadName, Vec<&'a str>);
@@ -34,6 +36,8 @@ type Mounts<'a> = (WorkloadName, Vec<&'a str>);
 /// What a deployment does to its project's volumes.
 pub(super) struct VolumePlan {
     handovers: Vec<VolumeHandover>,
+    /// The project's workloads that lose or gain a volume, and the etags that they had.
+    involved: BTreeMap<WorkloadName, String>,
     /// Which volumes will be reassigned or created, for people.
     pub(super) notes: Vec<String>,
 }
@@ -51,21 +55,28 @@ struct VolumeHandover {
 impl VolumePlan {
     pub(super) fn new(project: &CheckedProject, state: &State) -> Result<VolumePlan, Status> {
         let within = project.converted.name.as_str();
-        let workloads: Vec<_> =
-            project.workloads().filter(|workload| workload.name.namespace() == within).collect();
+        let (workloads, documents): (Vec<_>, Vec<_>) =
+            project.workloads().partition(|workload| project.generates(&workload.name));
+        let wanted: Vec<_> = workloads.iter().map(|one| mounts(&one.name, &one.spec)).collect();
 
-        let mut wanted: Vec<Mounts<'_>> = Vec::new();
-        for workload in &workloads {
-            let names = workload.spec.template.volumes().map(|volume| volume.name.as_str());
-            wanted.push((workload.name.clone(), names.collect()));
+        let mut others: Vec<_> = documents.iter().map(|one| mounts(&one.name, &one.spec)).collect();
+        for foreign in state.workloads_in(within).filter(|one| !project.owns(one)) {
+            others.push(mounts(&foreign.name, &foreign.spec));
         }
 
         let existing: Vec<&Volume> = state.volumes_in(within).collect();
-        let handovers = plan_handovers(within, &wanted, &existing)
+        let handovers = plan_handovers(within, &wanted, &others, &existing)
             .map_err(|problem| Reason::VolumeUnavailable.status(problem))?;
 
+        let mut involved = BTreeMap::new();
         let mut notes = Vec::new();
         for VolumeHandover { from, to, .. } in &handovers {
+            for name in [&from.task.workload, &to.task.workload] {
+                if let Some(workload) = state.workload(name).filter(|one| project.owns(one)) {
+                    involved.insert(name.clone(), workload.etag.clone());
+                }
+            }
+
             notes.push(format!(
                 "volume/{from} will be reassigned to {to}; both workloads will be stopped first"
             ));
@@ -85,7 +96,21 @@ impl VolumePlan {
             }
         }
 
-        Ok(VolumePlan { handovers, notes })
+        Ok(VolumePlan { handovers, involved, notes })
+    }
+
+    /// Refuses a plan that reassigns a volume which the `authorized` plan doesn't.
+    fn check_within(&self, authorized: &VolumePlan) -> Result<(), Status> {
+        for VolumeHandover { from, to, .. } in &self.handovers {
+            if !authorized.handovers.iter().any(|one| one.from == *from && one.to == *to) {
+                return Err(Reason::Conflict.status(format!(
+                    "the project's volumes have changed during this call, and volume/{from} would \
+                     now be reassigned to {to}; apply the project again"
+                )));
+            }
+        }
+
+        Ok(())
     }
 
     /// Returns the old and the new name of each volume that is reassigned.
@@ -104,13 +129,20 @@ impl VolumePlan {
     }
 }
 
+fn mounts<'a>(name: &WorkloadName, spec: &'a WorkloadSpec) -> Mounts<'a> {
+    (name.clone(), spec.template.volumes().map(|volume| volume.name.as_str()).collect())
+}
+
+/// Only the workloads in `wanted`, which the Compose files define, receive volumes. The `others`
+/// keep those that they mount.
 fn plan_handovers(
     project: &str,
     wanted: &[Mounts<'_>],
+    others: &[Mounts<'_>],
     existing: &[&Volume],
 ) -> Result<Vec<VolumeHandover>, String> {
     let is_mounted = |id: &VolumeId| {
-        wanted.iter().any(|(workload, names)| {
+        wanted.iter().chain(others).any(|(workload, names)| {
             id.task.workload == *workload && names.contains(&id.name.as_str())
         })
     };
@@ -157,19 +189,19 @@ impl Deployment {
     /// Deletes the workloads that lose or gain a volume, then reassigns the volumes. The workloads
     /// are applied again afterwards.
     pub(super) async fn reassign_volumes(&self) -> Result<(), Status> {
-        let mut involved = BTreeSet::new();
-        for VolumeHandover { from, to, .. } in &self.volumes.handovers {
-            involved.extend([&from.task.workload, &to.task.workload]);
-        }
+        let plan = self.replan().await?;
 
-        for &name in &involved {
-            if self.api.stale_snapshot().workload(name).is_some() {
-                let delete = Op::DeleteWorkload { name: name.clone(), volumes: false };
-                self.api.write(delete, WriteOptions::default()).await?;
+        for (name, etag) in &plan.involved {
+            let delete = Op::DeleteWorkload { name: name.clone(), volumes: false };
+            let delete = if_match(Change::Workload(name.clone()), etag, delete);
+            match self.api.write(delete, WriteOptions::default()).await {
+                // The workload may have been stopping already, and be gone now.
+                Err(status) if Reason::of(&status) != Some(Reason::NotFound) => return Err(status),
+                Ok(_) | Err(_) => {}
             }
         }
 
-        for name in involved {
+        for name in plan.involved.keys() {
             self.out.report(Message::Waiting(format!("workload/{name}: stopping"))).await?;
             let timeout = duration(self.timeout);
             self.api
@@ -177,7 +209,7 @@ impl Deployment {
                 .await?;
         }
 
-        for handover in &self.volumes.handovers {
+        for handover in &plan.handovers {
             self.hand_over(handover).await.map_err(|status| {
                 let message = format!(
                     "failed to reassign volume/{}; no data was lost, apply the project again to \
@@ -190,6 +222,20 @@ impl Deployment {
         }
 
         Ok(())
+    }
+
+    /// Plans again, because another call may have applied the project during the image pulls.
+    async fn replan(&self) -> Result<VolumePlan, Status> {
+        let state = self.api.snapshot().await?;
+        let project = Arc::clone(&self.project);
+        let planning = self.api.compute(u64::MAX, move || {
+            check_violations(project.foreign_objects(&state))?;
+            VolumePlan::new(&project, &state)
+        });
+
+        let plan = planning.await??;
+        plan.check_within(&self.volumes)?;
+        Ok(plan)
     }
 
     async fn hand_over(&self, handover: &VolumeHandover) -> Result<(), Status> {
@@ -255,7 +301,8 @@ mod tests {
     use super::*;
 
     /// `existing` lists volumes as `VOLUME@NODE`, with a trailing `!` if Compose didn't create
-    /// them. All names are relative to the namespace `shop`.
+    /// them. In `wanted`, that marks a workload which isn't generated. All names are relative
+    /// to the namespace `shop`.
     fn check(wanted: &[(&str, &[&str])], existing: &[&str]) -> Result<Vec<String>, String> {
         let volume = |text: &&str| {
             let (name, node) = text.trim_end_matches('!').split_once('@').unwrap();
@@ -266,10 +313,15 @@ mod tests {
         };
         let existing: Vec<Volume> = existing.iter().map(volume).collect();
 
-        let full = |workload| qualify(workload, "shop").parse().unwrap();
-        let wanted: Vec<Mounts<'_>> =
-            wanted.iter().map(|(workload, names)| (full(workload), names.to_vec())).collect();
-        let planned = plan_handovers("shop", &wanted, &Vec::from_iter(&existing));
+        let mut generated: Vec<Mounts<'_>> = Vec::new();
+        let mut others = Vec::new();
+        for (workload, names) in wanted {
+            let list = if workload.ends_with('!') { &mut others } else { &mut generated };
+            let name = qualify(workload.trim_end_matches('!'), "shop").parse().unwrap();
+            list.push((name, names.to_vec()));
+        }
+
+        let planned = plan_handovers("shop", &generated, &others, &Vec::from_iter(&existing));
         let show = |one: &VolumeHandover| {
             let [from, to] = [&one.from, &one.to].map(|id| relative(&id.to_string(), "shop"));
             format!("{from} {to}@{}", one.node)
@@ -293,6 +345,32 @@ mod tests {
         );
         let split = check(&[("db", &["data"]), ("app", &["up"])], &["db-0/data@n2", "db-0/up@n2"]);
         assert_eq!(split.unwrap(), ["db-0/up app-0/up@n2"]);
+    }
+
+    #[test]
+    fn other_workloads_neither_gain_nor_lose_volumes() {
+        assert!(check(&[("own!", &["data"])], &["inactive-0/data@n1"]).unwrap().is_empty());
+
+        let both = check(&[("own!", &["data"]), ("db", &["data"])], &["own-0/data@n1"]);
+        assert!(both.unwrap().is_empty());
+    }
+
+    #[test]
+    fn later_plan_may_only_drop_handovers() {
+        let plan = |sources: &[&str]| {
+            let handover = |from: &&str| VolumeHandover {
+                from: from.parse().unwrap(),
+                to: "web-0/up".parse().unwrap(),
+                node: "n1".parse().unwrap(),
+            };
+            let handovers = sources.iter().map(handover).collect();
+            VolumePlan { handovers, involved: BTreeMap::new(), notes: Vec::new() }
+        };
+
+        let authorized = plan(&["app-0/up"]);
+        assert!(plan(&[]).check_within(&authorized).is_ok());
+        assert!(plan(&["app-0/up"]).check_within(&authorized).is_ok());
+        assert!(plan(&["blog-0/up"]).check_within(&authorized).is_err());
     }
 
     #[test]
