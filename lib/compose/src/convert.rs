@@ -167,6 +167,7 @@ fn manifest(
         let mut container = cx.run(container::STEPS, service);
         if group.is_sidecar(service) {
             merge(&mut container, cx.run(&[deploy::sidecar_restart], service));
+            group.retry_early_sidecar(service, &mut container, cx.report);
         }
         containers.push((service, container));
 

@@ -165,6 +165,8 @@ fn services_that_share_a_volume_keep_their_restart_modes() {
         ("restart: always", "user: me", "a", "always", "onFailure"),
         ("restart: 'no'", "restart: 'no'", "a", "never", "never"),
         ("restart: always", "restart: 'on-failure:3'", "a", "always", "onFailure"),
+        ("restart: always", "restart: 'no'", "a", "always", "never"),
+        ("restart: always", "restart: 'no', depends_on: [a]", "a", "always", "onFailure"),
     ] {
         let second = format!("b: {{image: i, volumes: ['v:/v'], {second}}}");
         let text = service(&format!("volumes: ['v:/v']\n    {first}\n  {second}"));
@@ -179,6 +181,9 @@ fn services_that_share_a_volume_keep_their_restart_modes() {
 
         let warns = project.warnings.iter().any(|note| note.text.contains("ignored"));
         assert_eq!(warns, text.contains("on-failure:3"), "{text}");
+
+        let retries = project.warnings.iter().any(|note| note.text.contains("starts before a"));
+        assert_eq!(retries, text.contains("depends_on"), "{text}");
     }
 }
 

@@ -109,6 +109,32 @@ impl<'a> ServiceGroup<'a> {
         others.skip(1).any(|other| other.name == service.name)
     }
 
+    /// Lets a sidecar that would never restart do so on failure, if it depends on the main
+    /// container. Sidecars start first, so it may fail merely because the main container isn't up.
+    pub(super) fn retry_early_sidecar(
+        &self,
+        service: &Service<'a>,
+        container: &mut Node,
+        report: &mut Diagnostics,
+    ) {
+        if container.find("restartPolicy").and_then(|mode| mode.text().ok()) != Some("never") {
+            return;
+        }
+        let Some(main) = self.containers().into_iter().find(|other| !self.is_init(other)) else {
+            return;
+        };
+        let Some(dependency) = service.dependency_on(main) else { return };
+
+        container.set("restartPolicy", dependency.with_text("onFailure"));
+        let warning = format!(
+            "service {name} restarts on failure, because it starts before {main} in their shared \
+             task; to start it later, use `condition: service_healthy`",
+            name = service.name,
+            main = main.name
+        );
+        report.warn(dependency, warning);
+    }
+
     /// Whether another Compose service in the same task waits for `service` to become healthy.
     pub(super) fn is_awaited(&self, service: &Service<'_>) -> bool {
         let mut needs = self.active().flat_map(|other| &other.dependencies);
