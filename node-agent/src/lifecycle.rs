@@ -2,6 +2,7 @@
 
 mod bundle;
 mod check;
+mod completion;
 mod cpu_baseline;
 mod lease;
 mod multi_container;

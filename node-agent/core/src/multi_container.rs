@@ -40,8 +40,8 @@ pub struct ExitedContainer {
     pub exit: Exit,
     /// The pending restart, or `None` if the task continues without the container.
     pub restart: Option<SidecarBackoff>,
-    /// Whether the container stays exited even when the whole task restarts on its node: it is a
-    /// sidecar that has succeeded, and its own restart policy asks for no further run.
+    /// Whether the container stays exited even when the whole task restarts on its node. See
+    /// [`completes`].
     pub is_complete: bool,
 }
 
@@ -64,8 +64,8 @@ pub struct SidecarExit {
     pub cause: ExitCause,
     /// Whether the sidecar was stopped because its probe failed.
     pub failed_probe: bool,
-    /// Whether the sidecar may have been stopped because the main container had exited. Its exit
-    /// status then doesn't say that it has done its work.
+    /// Whether the sidecar may have been stopped because the main container had exited. The
+    /// task's restart policy then applies instead of the sidecar's own.
     pub stopped_with_task: bool,
     /// How long the sidecar ran.
     pub ran: Duration,
@@ -96,8 +96,16 @@ pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) ->
         && should_restart(policy, exit, failed_probe)
 }
 
-/// Decides whether an exited sidecar stays exited or restarts. Returns `None` if its exit
-/// terminates the task.
+/// Whether this exit completes a sidecar: it has succeeded, and its own restart policy asks for no
+/// further run. The exit status of a sidecar that the agent has stopped doesn't say that it has
+/// done its work. What the task's other containers do is irrelevant.
+pub fn completes(sidecar: &Container, exit: &Exit, was_stopped: bool) -> bool {
+    let runs_once = sidecar.restart_policy.is_some_and(|mode| !mode.restarts(false));
+    runs_once && exit.success() && !was_stopped
+}
+
+/// Decides whether a sidecar that has exited without being complete ([`completes`]) stays exited or
+/// restarts. Returns `None` if its exit terminates the task.
 pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedContainer> {
     let policy = &template.restart;
     let sidecar = template.secondary_containers().find(|one| one.name == exited.cause.container)?;
@@ -109,8 +117,7 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
         if own_mode.is_none() && !exit.success() {
             return None;
         }
-        let is_complete = own_mode.is_some() && !has_failed;
-        return Some(ExitedContainer { exit, restart: None, is_complete });
+        return Some(ExitedContainer { exit, restart: None, is_complete: false });
     }
     if own_mode.is_none() && !restarts_separately(policy) {
         return None;
@@ -198,11 +205,36 @@ mod tests {
     }
 
     fn outcome(template: &Template, exited: &SidecarExit) -> &'static str {
+        let sidecar = template.containers.iter().find(|one| one.name == exited.cause.container);
+        let was_stopped = exited.failed_probe || exited.stopped_with_task;
+        if completes(sidecar.unwrap(), &exited.cause.exit, was_stopped) {
+            return "is complete";
+        }
+
         match after_exit(template, exited) {
             Some(ExitedContainer { restart: Some(_), .. }) => "restarts",
             Some(ExitedContainer { is_complete: true, .. }) => "is complete",
             Some(ExitedContainer { .. }) => "is done",
             None => "ends the task",
+        }
+    }
+
+    #[test]
+    fn only_unprompted_success_completes_a_sidecar() {
+        for (mode, code, was_stopped, expected) in [
+            (Some(RestartMode::OnFailure), 0, false, true),
+            (Some(RestartMode::Never), 0, false, true),
+            (Some(RestartMode::OnFailure), 0, true, false),
+            (Some(RestartMode::Never), 0, true, false),
+            (Some(RestartMode::Never), 1, false, false),
+            (Some(RestartMode::Always), 0, false, false),
+            (None, 0, false, false),
+        ] {
+            let mut sidecar = template(&json!({"mode": "never"})).containers[1].clone();
+            sidecar.restart_policy = mode;
+
+            let is_complete = completes(&sidecar, &exited("worker", code).cause.exit, was_stopped);
+            assert_eq!(is_complete, expected, "{mode:?}, code {code}, stopped: {was_stopped}");
         }
     }
 

@@ -144,6 +144,15 @@ impl InstanceContainer {
         write_json(&file(machine, self, FINISHED_FILE), finished)
     }
 
+    /// Like [`InstanceContainer::record_finished`], but the record survives a power loss.
+    pub(crate) fn record_finished_durably(
+        &self,
+        machine: &Machine,
+        finished: &ExitedContainer,
+    ) -> Result<()> {
+        write_json_durably(&file(machine, self, FINISHED_FILE), finished)
+    }
+
     /// Number of consecutive exits of a sidecar before its current run.
     pub(crate) fn earlier_exits(&self, machine: &Machine) -> u32 {
         read_json(&file(machine, self, EXITS_FILE)).ok().flatten().unwrap_or(0)

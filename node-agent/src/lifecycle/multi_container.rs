@@ -23,6 +23,7 @@ use dray_model::task::ContainerStatus;
 use dray_runtime::{Adopted, Container, ContainerPhase, ProcessHandle, ShimEvent, ShimState};
 use tokio::sync::{broadcast, oneshot};
 
+use super::completion::record_if_complete;
 use super::plan::ContainerPlan;
 use super::run::{ContainerRun, recorded_state};
 use super::watch::{exit_info, listen};
@@ -74,8 +75,8 @@ async fn start_one(
     }
 }
 
-/// Waits for an init container to exit, or for a sidecar that others depend on to become ready.
-/// `own` is the task with its template reduced to this one container.
+/// Waits for an init container to exit, or for a sidecar that others depend on to become ready or
+/// complete. `own` is the task with its template reduced to this one container.
 async fn wait_for(
     lifecycle: &Lifecycle,
     member: InstanceContainer,
@@ -99,6 +100,10 @@ async fn wait_for(
         ready = until_ready(&prober, &member, own), if !is_init => return ready,
         ended = ended => ended?,
     };
+
+    if record_if_complete(lifecycle, &member, own).await? {
+        return Ok(());
+    }
 
     let note = move |machine: &Machine| {
         if exit.success() && is_init {

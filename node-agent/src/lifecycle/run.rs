@@ -14,6 +14,7 @@ use dray_runtime::{ContainerPhase, ProcessHandle, ProcessId, ShimState};
 use tokio::runtime::Handle;
 
 use super::Lifecycle;
+use super::completion::{note_stop, record_if_complete};
 use super::stop::choose_signal;
 use crate::instance::{
     ContainerName, InstanceContainer, active_containers, exit_cause, list_containers, live,
@@ -114,6 +115,15 @@ impl ContainerRun {
             return;
         }
 
+        if self.record_if_complete() {
+            self.report_sidecar_exit();
+            return;
+        }
+        // The task may have restarted meanwhile.
+        if !self.is_current() {
+            return;
+        }
+
         let started_at_ms =
             recorded_state(machine, &self.member).and_then(|state| state.started_at_ms);
         let failed_probe =
@@ -132,6 +142,20 @@ impl ContainerRun {
             ),
             earlier_exits: self.member.earlier_exits(machine),
         });
+    }
+
+    /// Whether the sidecar's exit needs no other handling, because it has completed the sidecar.
+    fn record_if_complete(&self) -> bool {
+        let Ok(task) = self.lifecycle.node.task(&self.id) else { return false };
+        let record = record_if_complete(&self.lifecycle, &self.member, &task);
+
+        Handle::current().block_on(record).unwrap_or_else(|error| {
+            tracing::warn!(
+                instance = %self.member,
+                "failed to record the sidecar's completion: {error:#}"
+            );
+            false
+        })
     }
 
     /// Whether the task's sidecars are meant to run: the main container hasn't exited, or they have
@@ -176,10 +200,15 @@ impl ContainerRun {
         }
 
         self.member.record_finished(machine, finished)?;
-        self.send_event(InstanceEvent::HealthChanged(task_health(machine, &self.id)));
-        self.report_filled();
+        self.report_sidecar_exit();
 
         Ok(())
+    }
+
+    fn report_sidecar_exit(&self) {
+        let health = task_health(&self.lifecycle.machine, &self.id);
+        self.send_event(InstanceEvent::HealthChanged(health));
+        self.report_filled();
     }
 
     fn stop_task(&self, cause: ExitCause) -> Result<()> {
@@ -212,6 +241,7 @@ impl ContainerRun {
                 continue;
             };
             let Some(init) = state.init.map_or(Ok(None), ProcessHandle::open)? else { continue };
+            note_stop(machine, member);
 
             let named =
                 task.as_ref().map(|task| InstanceContainer::named(&self.id, task, &member.name));
@@ -255,7 +285,11 @@ impl ContainerRun {
 
 /// Kills the sidecars and init containers of a task whose main container is not running.
 pub(crate) fn kill_sidecars(machine: &Machine, id: &InstanceId) {
-    let kill = |member: &InstanceContainer| Ok(machine.cgroup(member).kill_all()?);
+    let kill = |member: &InstanceContainer| {
+        // A shell whose child is killed first may still exit with code 0.
+        note_stop(machine, member);
+        Ok(machine.cgroup(member).kill_all()?)
+    };
     if let Err(error) =
         active_containers(machine, id).and_then(|all| all.iter().skip(1).try_for_each(kill))
     {

@@ -11,6 +11,7 @@ use dray_model::ids::InstanceId;
 use dray_runtime::RestoreParams;
 use tokio::sync::oneshot;
 
+use super::completion::record_completions;
 use super::lease::lease;
 use super::multi_container::{self, watch_sidecars};
 use super::network::{connect, init_of};
@@ -32,6 +33,9 @@ pub(crate) async fn start(
     task: &TaskAssignment,
     start_reported: oneshot::Receiver<()>,
 ) -> Result<()> {
+    // Nobody watched the sidecars of a start that failed, or while the agent was down.
+    record_completions(lifecycle, id, task).await?;
+
     if let Some(sidecar) = surviving_sidecar(lifecycle, id).await? {
         return restart_main(lifecycle, &sidecar, task, start_reported).await;
     }

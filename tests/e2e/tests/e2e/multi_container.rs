@@ -363,7 +363,30 @@ fn main_container_waits_for_its_dependency() -> Result<()> {
             cluster.ctl(&["delete", "workload", name])?;
         }
 
-        Ok(())
+        // `setup` completes without ever being ready, nothing waits for `seed`, and `late` makes
+        // the first start fail. The main container succeeds only if both steps have run once.
+        let volumes = json!([{"name": "v", "mountPath": "/v", "size": "16Mi"}]);
+        let probed = json!({"volumes": volumes, "healthcheck": {"tcp": {"port": 80}}});
+        let mut once = probed.clone();
+        once["restartPolicy"] = "onFailure".into();
+        let fails_once = "if mkdir /v/tried; then until [ $(wc -l </v/runs) = 2 ]; do sleep 0.1; \
+                          done; sleep 2; exit 9; fi; exec httpd -f -h /";
+        let waits = json!({"volumes": volumes, "dependsOn": ["setup", "late"]});
+        let containers = [
+            script("main", "[ $(wc -l </v/runs) = 2 ]", waits),
+            script("seed", "echo >>/v/runs", once.clone()),
+            script("setup", "echo >>/v/runs", once),
+            script("late", fails_once, probed),
+        ];
+        apply(cluster, "once", "onFailure", json!({"containers": containers}))?;
+
+        wait::until_ok("the main container to succeed", WAIT_TIMEOUT, || {
+            let task = cluster.task("once-0")?;
+            ensure!(task.last_exit.as_ref().is_some_and(|exit| exit.code == 0), "{task:?}");
+            Ok(())
+        })?;
+
+        cluster.ctl(&["delete", "workload", "once"]).map(drop)
     })
 }
 
