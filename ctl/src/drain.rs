@@ -149,9 +149,17 @@ async fn wait_for_connections(
     let ends = Instant::now() + limit;
     let mut waiting = Spinner::new(out);
     loop {
-        // If the agent is gone, so are the connections.
-        let Ok(routed) = connections::routed_through(client, node).await else {
-            return Ok(ExitCode::SUCCESS);
+        let routed = match connections::routed_through(client, node).await {
+            Ok(routed) => routed,
+            // If the machine is gone, so are the connections.
+            Err(_) if is_lost(client, node).await => return Ok(ExitCode::SUCCESS),
+            Err(error) => {
+                let failure =
+                    format!("failed to check for external connections through {node}: {error}");
+                anyhow::ensure!(limit.is_zero(), failure);
+                out.warning(failure);
+                return Ok(ExitCode::SUCCESS);
+            }
         };
         let Some(left) = connections::summary(&routed) else { return Ok(ExitCode::SUCCESS) };
 
@@ -168,6 +176,11 @@ async fn wait_for_connections(
         waiting.set_message(out, left);
         tokio::time::sleep(CONNECTIONS_POLL_INTERVAL).await;
     }
+}
+
+/// Whether the cluster confirms that the node is lost.
+async fn is_lost(client: &Client, node: &str) -> bool {
+    client.get::<Node>(node).await.is_ok_and(|node| node.liveness() == Liveness::Lost)
 }
 
 fn still_draining_note(node: &str) -> String {

@@ -226,6 +226,43 @@ fn piped_progress_has_no_duplicate_lines() {
 }
 
 #[test]
+fn migrate_wait_trusts_only_an_outcome_that_it_has_seen() {
+    use Watched::{Migration, Removed};
+    use wire::MigrationPhase::{Cleaned, Reserved};
+
+    let member =
+        |name: &str, phase| wire::Migration { metadata: named(name), ..migration(phase, "") };
+    let run = |removed: &'static str| {
+        let script = Script {
+            create_group: Box::new(move |_| {
+                let items = vec![member("m-1", Reserved), member("m-2", Reserved)];
+                Ok(wire::CreateMigrationGroupResponse { items })
+            }),
+            watch: Box::new(move |_| {
+                let removal = Removed(Box::new(Migration(member(removed, Cleaned))));
+                let last = wire::Migration { target: "node-3".into(), ..member("m-2", Cleaned) };
+                vec![
+                    sent(0, Migration(member("m-1", Cleaned))),
+                    sent(0, Migration(member("m-2", Reserved))),
+                    sent(7, Watched::Synced),
+                    sent(8, removal),
+                    sent(9, Migration(last)),
+                ]
+            }),
+            ..Default::default()
+        };
+        Schedulers::new().with(script).run("migrate web-0 db-0 --group --to node-2 --wait")
+    };
+
+    let (code, out, err) = run("m-1");
+    assert!(code == 0 && out.contains("migrated to node-3"), "{out}{err}");
+
+    let (code, out, err) = run("m-2");
+    assert!(code != 0 && !out.contains("migrated to"), "{out}");
+    assert!(err.contains("the outcome of migration/m-2 is unknown"), "{err}");
+}
+
+#[test]
 fn migrate_wait_fails_on_abort() {
     let watches = Recorder::default();
     let script = migrating(wire::MigrationPhase::Aborted, "cancelled by the user", &watches);
@@ -494,6 +531,18 @@ fn drain_fails_if_the_node_is_uncordoned() {
 
     let (code, _, err) = Schedulers::new().with(script).run("drain node-1");
     assert!(code == 1 && err.contains("was uncordoned by ann"), "{err}");
+}
+
+#[test]
+fn drain_reports_connections_that_it_cannot_check() {
+    for (line, succeeds) in [("drain node-1", true), ("drain node-1 --connections 5m", false)] {
+        let mut script = draining(Vec::new(), true);
+        script.connections = Box::new(|_| Err(Status::unavailable("node-1: no connection")));
+
+        let (code, _, err) = Schedulers::new().with(script).run(line);
+        assert_eq!(code == 0, succeeds, "{err}");
+        assert!(err.contains("failed to check for external connections"), "{err}");
+    }
 }
 
 #[test]

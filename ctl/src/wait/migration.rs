@@ -101,7 +101,13 @@ async fn watch_progress(
                     break;
                 }
             }
-            WatchEvent::Removed(_) => break,
+            // The cluster keeps only the most recent of the finished migrations.
+            WatchEvent::Removed(removed) => anyhow::ensure!(
+                last.get(removed.name()).is_some_and(is_finished),
+                "the outcome of migration/{} is unknown, because its record was removed; run \
+                 `clusterctl get tasks` to see where the task runs",
+                removed.name()
+            ),
             WatchEvent::Synced if last.is_empty() => break,
             WatchEvent::Synced | WatchEvent::Restarted => {}
         }

@@ -24,6 +24,7 @@ pub(crate) struct Script {
     pub(crate) apply: Handler<wire::ApplyRequest, Vec<wire::ApplyResponse>>,
     pub(crate) delete: Handler<wire::DeleteWorkloadRequest, wire::Workload>,
     pub(crate) drain: Handler<wire::DrainNodeRequest, wire::DrainNodeResponse>,
+    pub(crate) connections: Handler<wire::ListConnectionsRequest, wire::ListConnectionsResponse>,
     /// Serves `GetNode`, and `WaitNode` by the first condition.
     pub(crate) node: wire::Node,
     pub(crate) create_migration: Handler<wire::CreateMigrationRequest, wire::Migration>,
@@ -54,6 +55,8 @@ pub(crate) enum Watched {
     Task(wire::Task),
     Migration(wire::Migration),
     Node(wire::Node),
+    /// The removal of the object.
+    Removed(Box<Watched>),
     Synced,
 }
 
@@ -63,6 +66,7 @@ impl Default for Script {
             apply: Box::new(|_| unimplemented()),
             delete: Box::new(|_| unimplemented()),
             drain: Box::new(|_| unimplemented()),
+            connections: Box::new(|_| Ok(wire::ListConnectionsResponse::default())),
             node: wire::Node::default(),
             create_migration: Box::new(|_| unimplemented()),
             create_group: Box::new(|_| unimplemented()),

@@ -34,6 +34,10 @@ macro_rules! watch {
                     Ok((index, Watched::$kind(object))) => {
                         (wire::WatchEventType::Put, Some(object), index)
                     }
+                    Ok((index, Watched::Removed(removed))) => {
+                        let Watched::$kind(object) = *removed else { return None };
+                        (wire::WatchEventType::Deleted, Some(object), index)
+                    }
                     Ok((index, Watched::Synced)) => (wire::WatchEventType::Synced, None, index),
                     Ok(_) => return None,
                     Err(status) => return Some(Err(status)),
@@ -109,7 +113,7 @@ fn route(script: Arc<Script>, call: http::Request<Body>) -> Reply {
         "GetNode" => unary(call, move |()| Ok(script.node.clone())),
         "WatchNodes" => watch!(call, script, Node, WatchNodesResponse),
         "WaitNode" => streamed(call, move |_: wire::WaitNodeRequest| wait_node(&script.node)),
-        "ListConnections" => unary(call, |()| Ok(wire::ListConnectionsResponse::default())),
+        "ListConnections" => unary(call, move |request| (script.connections)(request)),
         _ => unary(call, |()| unimplemented::<()>()),
     }
 }
