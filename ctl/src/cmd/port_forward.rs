@@ -13,7 +13,7 @@ use tonic::Code;
 
 use crate::object::{self, ObjectKind, TaskOrWorkload};
 use crate::output::Printer;
-use crate::stream::forward::Tunnel;
+use crate::stream::forward::{Tunnel, accept};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -112,7 +112,8 @@ async fn check_target_exists(client: &Client, to: &str) -> anyhow::Result<()> {
 }
 
 async fn serve(listener: TcpListener, client: Rc<Client>, to: String, port: u16) {
-    while let Ok((stream, _)) = listener.accept().await {
+    loop {
+        let stream = accept(&listener).await;
         let client = client.clone();
         let to = to.clone();
         spawn_local(async move {

@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::output::Printer;
-use crate::stream::forward::Tunnel;
+use crate::stream::forward::{Tunnel, accept};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,7 +54,8 @@ pub(crate) async fn run(
     let client = Rc::new(client);
     let namespace = namespace.to_owned();
     connections.spawn_local(async move {
-        while let Ok((stream, _)) = listener.accept().await {
+        loop {
+            let stream = accept(&listener).await;
             let client = client.clone();
             let namespace = namespace.clone();
             spawn_local(async move {

@@ -1,16 +1,34 @@
 //! Tunnels local connections to task ports through a scheduler.
 
+use std::time::Duration;
+
 use dray_client::Client;
 use dray_proto::rpc::Streaming;
 use dray_proto::v1::forward_request::Message;
 use dray_proto::v1::{ForwardRequest, ForwardResponse, ForwardStart};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::container::{containers, open_streams};
 
 /// Maximum number of data bytes per gRPC message.
 const CHUNK_BYTES: usize = 32 << 10;
+
+/// Delay before accepting local connections again after an error.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Waits for the next local connection. Errors are printed and retried, because they pass: for
+/// example, the process may be out of file descriptors until other connections close.
+pub(crate) async fn accept(listener: &TcpListener) -> TcpStream {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) => eprintln!("failed to accept a connection: {error}"),
+        }
+        tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
+    }
+}
 
 /// A tunneled connection to a port of a task.
 pub(crate) struct Tunnel {

@@ -18,6 +18,8 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
+use crate::stream::forward::accept;
+
 /// Timeout for one connection attempt to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the port forwarder keeps retrying if no node accepts a connection to a published port.
@@ -60,8 +62,9 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let mut open = BTreeMap::new();
     loop {
         // There is no scheduler socket yet while the cluster is starting.
-        if let Some(socket) = sockets(&layout.dir).into_iter().next()
-            && let Err(error) = follow(&Client::with_sockets(&[socket])?, &dialer, &mut open).await
+        let sockets = sockets(&layout.dir);
+        if !sockets.is_empty()
+            && let Err(error) = follow(&Client::with_sockets(&sockets)?, &dialer, &mut open).await
         {
             eprintln!("failed to watch workloads for published ports: {error:#}");
         }
@@ -136,7 +139,8 @@ async fn serve(port: u16, dialer: Arc<NodeDialer>) {
     };
 
     eprintln!("forwarding localhost:{port} to the cluster");
-    while let Ok((mut stream, _)) = listener.accept().await {
+    loop {
+        let mut stream = accept(&listener).await;
         let dialer = dialer.clone();
         tokio::spawn(async move {
             let dialled = tokio::task::spawn_blocking(move || dialer.dial(port)).await;
