@@ -78,7 +78,8 @@ pub(crate) fn plan_cluster(
         "only a new cluster can be colocated; run `clusterctl local down` first"
     );
 
-    if options.timing.as_ref().is_some_and(|timing| *timing != record.choices.timing) {
+    if options.timing.as_ref().is_some_and(|timing| !is_same_timing(timing, &record.choices.timing))
+    {
         bail!(
             "cannot change the timing of the existing cluster in {}: schedulers with different \
              timing could run a task twice; remove the cluster first with `clusterctl local down`",
@@ -89,6 +90,12 @@ pub(crate) fn plan_cluster(
     (record.layout.schedulers, record.layout.nodes) = wanted;
     apply_options(&mut record.choices, options);
     Ok(record)
+}
+
+/// Whether the user's `chosen` timing results in the `stored` one. The stored timing includes the
+/// defaults for hollow nodes if the cluster had any when it was created, whatever it has now.
+fn is_same_timing(chosen: &[(String, u64)], stored: &[(String, u64)]) -> bool {
+    chosen == stored || config::timing(chosen, 1) == stored
 }
 
 fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
@@ -295,6 +302,20 @@ mod tests {
                 .len(),
             1
         );
+    }
+
+    #[test]
+    fn same_timing_can_be_repeated_with_hollow_nodes() {
+        let dir = Path::new("/tmp/a-cluster");
+        let with_tick = |tick_ms| UpOptions {
+            hollow: Some(9),
+            timing: Some(vec![("tick_ms".to_owned(), tick_ms)]),
+            ..UpOptions::default()
+        };
+        let record = plan_cluster(dir, None, &with_tick(20)).unwrap();
+
+        assert_eq!(plan_cluster(dir, Some(record.clone()), &with_tick(20)).unwrap(), record);
+        assert!(plan_cluster(dir, Some(record), &with_tick(30)).is_err());
     }
 
     #[test]
