@@ -29,6 +29,10 @@ use tonic::transport::{Channel, Endpoint};
 const CONNECT_BACKOFF: Backoff =
     Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1));
 
+/// Maximum number of redirects that one search follows. Around an election, schedulers may name
+/// each other as the leader.
+const REDIRECTS_MAX: u32 = 4;
+
 /// Capacity of the queue of outgoing messages to the scheduler.
 const SEND_QUEUE_CAPACITY: usize = 64;
 
@@ -160,8 +164,8 @@ impl LeaderDiscovery {
         self.schedulers = schedulers;
     }
 
-    /// Requests a session from the next scheduler, and follows any redirect to the leader, through
-    /// that scheduler if need be. The timeout applies to each attempt.
+    /// Requests a session from the next scheduler, and follows a few redirects to the leader,
+    /// through that scheduler if need be. The timeout applies to each attempt.
     ///
     /// # Errors
     /// Fails if the last scheduler tried refused or timed out. Call [`LeaderDiscovery::back_off`]
@@ -173,6 +177,7 @@ impl LeaderDiscovery {
     ) -> Result<LeaderSession, DiscoveryError> {
         let mut scheduler = self.schedulers[self.next % self.schedulers.len()].to_string();
         let mut follower = None;
+        let mut redirects = 0;
         loop {
             let channel = self.channel(&scheduler)?;
             let mut attached =
@@ -186,10 +191,11 @@ impl LeaderDiscovery {
             }
 
             match attached.as_ref().err().and_then(DiscoveryError::redirect) {
-                Some(leader) => scheduler = leader.into(),
-                None => return attached.inspect(|_| self.on_leader_found(&scheduler)),
+                Some(leader) if redirects < REDIRECTS_MAX => scheduler = leader.into(),
+                Some(_) | None => return attached.inspect(|_| self.on_leader_found(&scheduler)),
             }
             follower = Some(channel);
+            redirects += 1;
         }
     }
 
