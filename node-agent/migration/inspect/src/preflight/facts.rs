@@ -248,9 +248,14 @@ fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Ve
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for line in maps.lines() {
-        let Some((range, link)) = mapped(line).filter(|(_, link)| seen.insert(*link)) else {
+        let Some((range, link)) = mapped(line) else { continue };
+
+        // Different memfds or deleted files may have the same pathname.
+        let mut columns = line.split(' ').skip(3);
+        let device_and_inode = (columns.next(), columns.next());
+        if !seen.insert((link, device_and_inode)) {
             continue;
-        };
+        }
 
         let path = base.join("map_files").join(range);
         let meta = fs::metadata(&path).ok();
@@ -330,6 +335,15 @@ mod tests {
         assert_eq!(mapped("7f00-7f01 rw-p 00000000 00:00 0 "), None);
         let gone = "7f00-7f01 r--p 00000000 fe:00 39      /tmp/a b (deleted)";
         assert_eq!(mapped(gone), Some(("7f00-7f01", "/tmp/a b (deleted)")));
+    }
+
+    #[test]
+    fn lists_each_mapped_file_once_even_if_names_are_equal() {
+        let maps = "7f00-7f01 rw-s 00000000 00:01 7      /memfd:pool (deleted)\n\
+                    7f01-7f02 r--s 00001000 00:01 7      /memfd:pool (deleted)\n\
+                    7f02-7f03 rw-s 00000000 00:01 8      /memfd:pool (deleted)\n";
+        let found = mappings(maps, Path::new("/proc/self"), &mut MemoryBudget::default()).unwrap();
+        assert_eq!(found.len(), 2);
     }
 
     #[test]
