@@ -103,12 +103,7 @@ fn create_spec_device(
         LinuxDeviceType::P | LinuxDeviceType::A => return Err(unsupported()),
     };
 
-    for parent in name.ancestors().skip(1).filter(|parent| !parent.as_os_str().is_empty()) {
-        match mkdirat(dev, parent, Mode::from_raw_mode(0o755)) {
-            Err(rustix::io::Errno::EXIST) => {}
-            made => made.path_context("create", parent)?,
-        }
-    }
+    create_parents(dev, name)?;
 
     let node = DeviceNode {
         file_type,
@@ -119,6 +114,20 @@ fn create_spec_device(
         gid: owner.saturating_add(device.gid().unwrap_or(0)),
     };
     create_node(dev, name, &node)
+}
+
+/// Creates the missing directories above `name`, starting with the outermost.
+fn create_parents(dev: BorrowedFd<'_>, name: &Path) -> Result<(), DeviceError> {
+    let mut parent = PathBuf::new();
+    for component in name.parent().into_iter().flatten() {
+        parent.push(component);
+        match mkdirat(dev, &parent, Mode::from_raw_mode(0o755)) {
+            Err(rustix::io::Errno::EXIST) => {}
+            made => made.path_context("create", parent.as_path())?,
+        }
+    }
+
+    Ok(())
 }
 
 fn create_node(dev: BorrowedFd<'_>, name: &Path, node: &DeviceNode) -> Result<(), DeviceError> {
@@ -138,4 +147,25 @@ fn set_owner(dev: BorrowedFd<'_>, name: &Path, uid: u32, gid: u32) -> rustix::io
         Some(Gid::from_raw(gid)),
         AtFlags::SYMLINK_NOFOLLOW,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    #[test]
+    fn creates_nested_parent_directories() {
+        let dir = tempfile::tempdir().unwrap();
+        let dev = File::open(dir.path()).unwrap();
+
+        for name in ["fuse", "bus/usb/001/002", "bus/usb/001/003"] {
+            create_parents(dev.as_fd(), Path::new(name)).unwrap();
+            assert!(!dir.path().join(name).exists());
+        }
+
+        assert!(dir.path().join("bus/usb/001").is_dir());
+    }
 }
