@@ -144,7 +144,8 @@ impl Precopy {
                 PrecopyAction::Cancel => bail!("{}", decision.reason),
                 PrecopyAction::Throttle { permille } => {
                     self.throttle.apply(permille)?;
-                    self.throttle_percent = (1000 - permille.min(1000)) / 10;
+                    let percent = (1000 - permille.min(1000)) / 10;
+                    self.throttle_percent = self.throttle_percent.max(percent);
                     self.source.machine.failpoint_blocking("source-throttled")?;
                     self.round(&mut state, Duration::ZERO)?;
                 }
