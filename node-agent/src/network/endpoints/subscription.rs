@@ -154,7 +154,8 @@ async fn listen(
         let heard = tokio::select! {
             heard = updates.message() => heard,
             () = closed.cancelled() => return Err(anyhow!(
-                "timed out asking the scheduler which node has a task's IP address"
+                "the node closed the stream, because the lookup of a task's IP address timed out \
+                 or the cluster generation changed"
             )),
         };
         match heard {
