@@ -87,6 +87,8 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let manifests = manifest::load(&args.files, &args.compose, connection)?;
+
+    // The scope is validated first, so that a wrong `--prune` fails before anything is changed.
     let prune_scope =
         if args.prune { Some(PruneScope::of(&manifests, args.selector.as_ref())?) } else { None };
 
@@ -97,6 +99,7 @@ pub(crate) async fn run(
         apply(&client, &manifests, options, out, |result, out| report_result(args, result, out))
             .await?;
 
+    // `report_result` has printed the output for people. Other formats print all objects together.
     if !args.output.is_human_readable() {
         let mut objects = Vec::new();
         for result in &results {
@@ -112,6 +115,7 @@ pub(crate) async fn run(
             .await?;
     }
 
+    // Pruning comes after the wait, so that a failed rollout leaves the old workloads running.
     if let Some(scope) = &prune_scope {
         prune(args, scope, &orphans, &client, out).await?;
     }
@@ -125,7 +129,8 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prunes workloads, and warns about those of the Compose project's `orphans` that remain.
+/// Deletes the workloads in `scope` that are no longer in the files. `orphans` are such workloads
+/// of the Compose project; each one that `scope` doesn't cover gets a warning.
 async fn prune(
     args: &ApplyOptions,
     scope: &PruneScope,
@@ -136,6 +141,7 @@ async fn prune(
     let pruned = scope.prune(client, args.dry_run).await?;
     for name in &pruned.names {
         let line = format!("workload/{name} pruned{}", dry_suffix(args.dry_run));
+        // Machine-readable output must have stdout to itself, and notes go to stderr.
         if args.output.is_human_readable() {
             out.line(line)?;
         } else {

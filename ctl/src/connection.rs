@@ -195,16 +195,19 @@ impl Connection {
         meant.then_some(local)
     }
 
+    /// Returns the schedulers to connect to: `--socket`, else `--server`, else the sockets of the
+    /// local cluster followed by that of this machine's scheduler service.
     fn endpoints_in(&self, host: &HostEnv<'_>) -> Result<Endpoints, EndpointsError> {
         let local = local_dir(host.variable);
         let sockets = match &self.socket {
             Some(socket) => vec![socket.clone()],
             None if self.server.is_empty() => {
-                let system =
+                let service_socket =
                     Some(PathBuf::from(SCHEDULER_SOCKET)).filter(|path| (host.exists)(path));
-                (host.sockets)(&local).into_iter().chain(system).collect()
+                (host.sockets)(&local).into_iter().chain(service_socket).collect()
             }
             None => {
+                // The local cluster's admin certificates are the default, if they exist.
                 return self.servers(Some(local.join("admin")).filter(|dir| (host.exists)(dir)));
             }
         };

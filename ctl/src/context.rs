@@ -67,10 +67,13 @@ pub(crate) fn resolve_with(
     }
 
     let context = selected_context(&flags, variable, load)?;
-    let saved_dir = if flags.socket.is_none() { context.cert_dir } else { None };
 
-    // Certificates on the command line may be for another cluster than the token. `--cert-dir` may
-    // have only the CA's.
+    // A Unix socket uses no certificates.
+    let saved_cert_dir = if flags.socket.is_none() { context.cert_dir } else { None };
+
+    // Certificates on the command line may be for another cluster than the saved token, which is
+    // then not sent. `--cert` rules out any token. `--cert-dir` still allows `DRAY_TOKEN`, because
+    // the directory may have only the CA's certificate.
     let saved_token = if flags.cert_dir.is_none() { context.token } else { None };
     flags.token = if flags.cert.is_some() {
         None
@@ -86,14 +89,25 @@ pub(crate) fn resolve_with(
         flags.socket = context.socket;
     }
 
-    let needs_dir = flags.socket.is_none() && !flags.server.is_empty() && flags.saved_ca.is_none();
-    let env_dir = if needs_dir { variable("DRAY_CERT_DIR").map(PathBuf::from) } else { None };
-    let cert_dir = if prefers_context { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
+    // `DRAY_CERT_DIR` applies only to TLS connections whose CA isn't in the context.
+    let needs_cert_dir =
+        flags.socket.is_none() && !flags.server.is_empty() && flags.saved_ca.is_none();
+    let env_cert_dir =
+        if needs_cert_dir { variable("DRAY_CERT_DIR").map(PathBuf::from) } else { None };
+    let cert_dir = if prefers_context {
+        saved_cert_dir.or(env_cert_dir)
+    } else {
+        env_cert_dir.or(saved_cert_dir)
+    };
     flags.cert_dir = flags.cert_dir.or(cert_dir);
 
-    let saved = context.namespace;
-    let env = variable("DRAY_NAMESPACE");
-    let namespace = if prefers_context { saved.or(env) } else { env.or(saved) };
+    let saved_namespace = context.namespace;
+    let env_namespace = variable("DRAY_NAMESPACE");
+    let namespace = if prefers_context {
+        saved_namespace.or(env_namespace)
+    } else {
+        env_namespace.or(saved_namespace)
+    };
     flags.default_namespace = namespace.as_deref().map(parse_namespace).transpose()?;
 
     Ok(flags)

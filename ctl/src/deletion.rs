@@ -91,9 +91,9 @@ fn is_deleted_asynchronously(kind: ObjectKind) -> bool {
     matches!(kind, ObjectKind::Workload | ObjectKind::Node | ObjectKind::Namespace)
 }
 
-/// Deletes objects and returns the deleted ones. If a deletion is rejected, prints the error and
-/// continues with the rest. The caller prints the result for kinds that are deleted asynchronously
-/// (see [`is_deleted_asynchronously`]).
+/// Deletes objects, and returns the deleted ones and the exit code. If a deletion is rejected,
+/// prints the error and continues with the rest. The caller prints the result for kinds that are
+/// deleted asynchronously (see [`is_deleted_asynchronously`]).
 pub(crate) async fn delete_objects(
     client: &Client,
     target: &ObjectSelection,
@@ -102,9 +102,12 @@ pub(crate) async fn delete_objects(
 ) -> anyhow::Result<(ObjectSelection, ExitCode)> {
     let kind = target.kind;
     let Some(delete) = kind.info().delete else {
-        let can = ObjectKind::ALL.iter().filter(|kind| kind.info().delete.is_some());
-        let can = can.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
-        bail_usage!("cannot delete objects of kind {}; supported kinds: {can}", kind.singular());
+        let deletable = ObjectKind::ALL.iter().filter(|kind| kind.info().delete.is_some());
+        let deletable = deletable.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
+        bail_usage!(
+            "cannot delete objects of kind {}; supported kinds: {deletable}",
+            kind.singular()
+        );
     };
 
     let mut deleted = Vec::new();
@@ -184,6 +187,9 @@ async fn wait_for_termination<T: Kind>(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let mut owner = WatchCache::<T>::open(client, Selection::any_of("name", [name])).await?;
+
+    // A task on a lost node has the phase `unknown`, and holds up the deletion. Such tasks are
+    // watched only to tell the user what to do.
     let on_lost_nodes = Selection::filter(format!("{kind}={name},phase=unknown"));
     let mut lost_tasks = WatchCache::<Task>::open(client, on_lost_nodes).await?;
     let mut waiting = Spinner::new(out);

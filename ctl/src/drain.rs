@@ -65,7 +65,9 @@ pub(crate) struct DrainOptions {
     dry_run: bool,
 }
 
-/// Drains a node, and shows the progress.
+/// Drains a node, and shows the progress. The exit code is 1 if a task stays or is lost, if the
+/// deadline is missed, or if connections outlast `--connections`. A dry run fails if a task is
+/// blocked, or would miss the deadline.
 pub(crate) async fn run(
     node: &str,
     options: &DrainOptions,
@@ -91,13 +93,14 @@ pub(crate) async fn run(
         });
     }
 
+    // With `--no-wait` there is no watch, and the drain continues in the cluster.
     let Some(departures) = departures else { return Ok(ExitCode::SUCCESS) };
 
     let what = format!("waiting for node/{node} (still draining)");
-    let emptied = with_timeout(client, &what, out, async |out| {
+    let draining = with_timeout(client, &what, out, async |out| {
         until_empty(client, node, &plan, departures, out).await
     });
-    let Some(DrainOutcome { remaining, lost }) = unless_interrupted(emptied).await? else {
+    let Some(DrainOutcome { remaining, lost }) = unless_interrupted(draining).await? else {
         out.note(still_draining_note(node));
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
@@ -111,19 +114,19 @@ pub(crate) async fn run(
 
     if remaining.is_empty() && lost.is_empty() {
         out.line(format_args!("node/{node} drained"))?;
-        if let Some(late) =
+        if let Some(overrun) =
             options.deadline.and_then(|deadline| started.elapsed().checked_sub(deadline))
         {
             out.warning(format_args!(
                 "the drain missed its deadline by {:.1} s",
-                late.as_secs_f32()
+                overrun.as_secs_f32()
             ));
             return Ok(ExitCode::FAILURE);
         }
 
-        let outlived =
+        let closing =
             wait_for_connections(client, node, options.connections.unwrap_or_default(), out);
-        return Ok(unless_interrupted(outlived).await?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)));
+        return Ok(unless_interrupted(closing).await?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)));
     }
 
     for BlockedTask { task, reason } in &remaining {
@@ -139,15 +142,15 @@ pub(crate) async fn run(
 }
 
 /// Waits up to `limit` for external connections through the node to close, and warns about any that
-/// remain.
+/// remain. Those fail the exit code only if the user has asked to wait, with a nonzero `limit`.
 async fn wait_for_connections(
     client: &Client,
     node: &str,
     limit: Duration,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let ends = Instant::now() + limit;
-    let mut waiting = Spinner::new(out);
+    let deadline = Instant::now() + limit;
+    let mut spinner = Spinner::new(out);
     loop {
         let routed = match connections::routed_through(client, node).await {
             Ok(routed) => routed,
@@ -161,19 +164,19 @@ async fn wait_for_connections(
                 return Ok(ExitCode::SUCCESS);
             }
         };
-        let Some(left) = connections::summary(&routed) else { return Ok(ExitCode::SUCCESS) };
+        let Some(summary) = connections::summary(&routed) else { return Ok(ExitCode::SUCCESS) };
 
-        let left = format!("external connections still routed through {node}: {left}");
-        if Instant::now() >= ends {
-            drop(waiting);
+        let message = format!("external connections still routed through {node}: {summary}");
+        if Instant::now() >= deadline {
+            drop(spinner);
             out.warning(format_args!(
-                "{left}; they will break if the machine shuts down (use `--connections 5m` to \
+                "{message}; they will break if the machine shuts down (use `--connections 5m` to \
                  wait for them)"
             ));
             return Ok(if limit.is_zero() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
 
-        waiting.set_message(out, left);
+        spinner.set_message(out, message);
         tokio::time::sleep(CONNECTIONS_POLL_INTERVAL).await;
     }
 }
@@ -205,6 +208,8 @@ async fn drain(
         .await?)
 }
 
+/// Prints a drain's plan: how each task will leave the node, or what blocks it. A *fallback* is a
+/// method other than an ordinary migration, such as a restart.
 fn show(
     out: &mut Printer,
     node: &str,
@@ -261,8 +266,8 @@ async fn until_empty(
     out: &mut Printer,
 ) -> anyhow::Result<DrainOutcome> {
     let mut nodes = WatchCache::<Node>::open(client, Selection::any_of("name", [node])).await?;
-    let mut ending = pin!(wait_for_end(client, node));
-    let mut ended = None;
+    let mut wait_for_drain = pin!(wait_for_end(client, node));
+    let mut drain_end = None;
     let mut waiting = Spinner::new(out);
 
     loop {
@@ -273,7 +278,7 @@ async fn until_empty(
         // The watch may deliver the end of the last migration after the wait has returned.
         let active = departures.active();
         if active.is_none()
-            && let Some(end) = ended
+            && let Some(end) = drain_end
         {
             return Ok(departures.outcome(plan, end));
         }
@@ -282,9 +287,10 @@ async fn until_empty(
             waiting.set_message_quietly(out, text);
         }
 
-        // Cancel-safe: `ending` outlives the loop, and a cache holds no change across an await.
+        // Cancel-safe: `wait_for_drain` outlives the loop, and a cache holds no change across an
+        // await.
         tokio::select! {
-            end = &mut ending, if ended.is_none() => ended = Some(end?),
+            end = &mut wait_for_drain, if drain_end.is_none() => drain_end = Some(end?),
             changed = nodes.changed() => changed?,
             changed = departures.migrations.changed() => changed?,
         }
@@ -298,13 +304,14 @@ struct DrainEnd {
     is_node_lost: bool,
 }
 
-/// Waits for the `Drained` condition. If that fails or takes long, asks the cluster what is left on
-/// the node.
+/// Waits until the node is drained or lost, or until no remaining task can migrate. Whenever the
+/// `Drained` condition fails or a call times out, asks the cluster what is left on the node.
 ///
 /// # Errors
 /// Fails if the node has been uncordoned.
 async fn wait_for_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
-    // `--timeout` also limits each call, which must not be what reports it.
+    // `--timeout` also limits each call. The scheduler must respond well before that, so that the
+    // user sees the timeout of the whole wait, and not that of a call.
     let timeout =
         client.wait_limit().map_or(WAIT_CALL_TIMEOUT, |limit| WAIT_CALL_TIMEOUT.min(limit / 2));
     let request = WaitNodeRequest {
@@ -323,16 +330,17 @@ async fn wait_for_end(client: &Client, node: &str) -> anyhow::Result<DrainEnd> {
             Err(error) => return Err(error.into()),
         };
 
-        let found: Node = client.get(node).await?;
-        if !found.draining {
+        let current: Node = client.get(node).await?;
+        if !current.draining {
             let user = uncordoned_by(client, node).await?;
             anyhow::bail!("drain of node/{node} was canceled: the node was uncordoned by {user}");
         }
 
-        // The condition names only the first few blocked tasks, and a blocker may be gone by now.
-        // It also stays pending for a task that only the other nodes' measured usage blocks.
+        // A dry run of the drain says what is blocked now. The condition can't: it names only the
+        // first few blocked tasks, whose blockers may be gone by now, and it stays pending for a
+        // task that only the other nodes' measured usage blocks.
         let plan = drain(client, node, None, true).await?;
-        let is_node_lost = found.liveness() == Liveness::Lost;
+        let is_node_lost = current.liveness() == Liveness::Lost;
         let is_stuck = plan.migrating.is_empty() && (has_failed || !plan.blocked.is_empty());
         if is_node_lost || is_stuck {
             return Ok(DrainEnd { blocked: plan.blocked, is_node_lost });

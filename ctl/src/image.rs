@@ -21,7 +21,7 @@ use crate::stream::container::next;
 use crate::stream::upload;
 
 /// Uploads a container image archive to the cluster. If the scheduler fails during the upload, the
-/// upload restarts on another scheduler.
+/// upload restarts on another scheduler. An empty `name` keeps the image names in the archive.
 pub(crate) async fn import(
     client: &Client,
     path: &Path,
@@ -31,7 +31,8 @@ pub(crate) async fn import(
     anyhow::ensure!(!path.is_dir(), "{} is a directory; archive it with tar first", path.display());
     let size_bytes = upload::checked_size(path)?;
 
-    // Ignore parse errors: the node reports what is wrong with the archive.
+    // The scheduler accepts only the names that are announced here. Parse errors are ignored,
+    // because the node reports what is wrong with the archive.
     let names =
         if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
     let start = ImportImageStart { name: name.to_owned(), names };

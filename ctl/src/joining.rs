@@ -92,6 +92,8 @@ pub(crate) async fn delete_token(client: &Client, id: &str) -> Result<()> {
 pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node> {
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
+        // `peer_address` is set if the node claims an address that isn't approved. The cluster then
+        // refuses the node, so waiting is pointless. Other claims don't keep it from running.
         let unapproved = find_unapproved(name, client).await?;
         if let Some(UnapprovedNode { claims, peer_address, .. }) = unapproved
             && !peer_address.is_empty()

@@ -182,6 +182,8 @@ async fn none_found(client: &Client, what: &str, scope: Scope<'_>) -> String {
     }
 }
 
+/// Lists or watches the objects of one kind. If the schedulers have no quorum, prints their last
+/// known state, and the exit code is 1.
 async fn show(
     target: ObjectSelection,
     filter: &ObjectFilter,
@@ -203,6 +205,7 @@ async fn show(
         );
     }
 
+    // Kinds such as nodes are in no namespace.
     let scope = if target.kind.namespacing() == Namespacing::None { Scope::All } else { scope };
     let style = args.style(scope);
 
@@ -211,12 +214,13 @@ async fn show(
     let selection =
         target.kind.selection(&args.selector, if is_specific { Scope::All } else { scope });
     if args.watch {
-        let shows =
+        let is_selected =
             |object: &Object| is_named(&target, object) && filter.matches(object, style.now_ms);
         let watch = ObjectWatch::open(client, target.kind, selection).await?;
-        return follow(client, watch, shows, WatchTable::new(target.kind, style), out).await;
+        return follow(client, watch, is_selected, WatchTable::new(target.kind, style), out).await;
     }
 
+    // Without a quorum, a read would only time out. So if it is slow, check for that meanwhile.
     let quorum_lost = async {
         tokio::time::sleep(QUORUM_CHECK_DELAY).await;
         client_without_quorum(client).await
@@ -244,6 +248,8 @@ async fn show(
     }
 
     out.objects(&objects, style, target.names.len() == 1)?;
+
+    // The state of a task on a silent node may be stale. One warning about that is enough.
     for object in &objects {
         if let Object::Task(task) = object
             && task.node_silent
@@ -278,45 +284,49 @@ async fn fetch(
     Ok(objects)
 }
 
-/// Prints each object as it changes. Returns only on error, including when stdout is closed.
+/// Prints each object that `is_selected` accepts, whenever it changes. Returns only on error,
+/// including when stdout is closed.
 async fn follow(
     client: &Client,
     mut watch: ObjectWatch<'_>,
-    shows: impl Fn(&Object) -> bool,
-    mut columns: WatchTable<'_>,
+    is_selected: impl Fn(&Object) -> bool,
+    mut table: WatchTable<'_>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let style = columns.style;
+    let style = table.style;
     // The last state of each object that was printed, because a removal reports only the name.
-    let mut shown = BTreeMap::new();
+    let mut last_printed = BTreeMap::new();
     loop {
         let (object, removed) = match next(client, &mut watch, out).await? {
             WatchEvent::Updated(object) => (object, false),
-            WatchEvent::Removed(object) => match shown.remove(&object.name()) {
+            WatchEvent::Removed(object) => match last_printed.remove(&object.name()) {
                 Some(last) => (last, true),
                 None => continue,
             },
+            // The table holds back the initial objects until now, to align their columns.
             WatchEvent::Synced if style.format.is_human_readable() => {
-                columns.flush(out)?;
+                table.flush(out)?;
                 continue;
             }
             WatchEvent::Synced | WatchEvent::Restarted => continue,
         };
 
-        // Print a task one last time when it leaves the selected node.
-        let was_shown = shown.remove(&object.name()).is_some();
-        match shows(&object) {
-            // The expiry of an event is not worth a row.
+        // An object that no longer matches, such as a task that has left the selected node, is
+        // printed one last time.
+        let was_printed = last_printed.remove(&object.name()).is_some();
+        match is_selected(&object) {
+            // Events aren't remembered, so their removal is skipped above: their expiry is not
+            // worth a row.
             true if object.kind() != ObjectKind::Event && !removed => {
-                drop(shown.insert(object.name(), object.clone()))
+                drop(last_printed.insert(object.name(), object.clone()))
             }
-            false if !was_shown => continue,
+            false if !was_printed => continue,
             true | false => {}
         }
 
         let change = |encoding: Encoding| Change { object: encoding.adapt(object.json()), removed };
         match style.format {
-            Format::Table | Format::Wide => columns.row(out, &object, removed)?,
+            Format::Table | Format::Wide => table.row(out, &object, removed)?,
             Format::Data(Encoding::Json) => out.json_line(&change(Encoding::Json))?,
             Format::Data(Encoding::Yaml) => {
                 out.line("---")?;
@@ -366,18 +376,21 @@ impl<'a> WatchTable<'a> {
         WatchTable { style, kind, first: Some(Vec::new()), widths: Vec::new() }
     }
 
+    /// Prints the row of an object that has changed. Before the first `flush`, only collects the
+    /// object.
     fn row(&mut self, out: &mut Printer, object: &Object, removed: bool) -> std::io::Result<()> {
-        if let Some(first) = self.first.as_mut() {
+        if let Some(initial_objects) = self.first.as_mut() {
             if !removed {
-                first.push(object.clone());
+                initial_objects.push(object.clone());
             }
             return Ok(());
         }
 
         let style = PrintOptions { now_ms: unix_ms(), ..self.style };
         let mut cells = render::row(object, style);
-        let name_at = render::heading(self.kind, style).iter().position(|title| *title == "NAME");
-        if removed && let Some(name) = cells.get_mut(name_at.unwrap_or(0)) {
+        let name_column =
+            render::heading(self.kind, style).iter().position(|title| *title == "NAME");
+        if removed && let Some(name) = cells.get_mut(name_column.unwrap_or(0)) {
             name.push_str(" (removed)");
         }
         if style.format == Format::Table {

@@ -84,10 +84,14 @@ pub(crate) struct InstallFlags {
 }
 
 impl Machine {
-    /// Opens the machine at an ssh destination, or this one.
+    /// Opens the machine at an ssh destination, or this one, and reads its state with a single
+    /// script.
     pub(crate) async fn open(destination: Option<&str>, ssh: &SshFlags) -> Result<Machine> {
         let shell = Shell::new(destination, ssh)?;
         let read = |path: &str| format!("[ ! -e {path} ] || cat {path}");
+
+        // Each command prints one answer, which is empty for "no" or "none". The order is that of
+        // the pattern below.
         let questions = [
             read(&format!("{AGENT_CERTIFICATE_DIR}/{CLUSTER_ID_FILE}")),
             read(AGENT_CONFIG),
@@ -99,7 +103,7 @@ impl Machine {
             "dpkg --print-architecture 2>/dev/null || true".into(),
         ];
 
-        // The first separator skips what a login script prints.
+        // A NUL byte precedes each answer. Whatever comes before the first is from a login script.
         let script: String =
             questions.iter().map(|question| format!("printf '\\0'; {question}\n")).collect();
         let output = shell.run(&script, b"").await?;
@@ -111,6 +115,7 @@ impl Machine {
             bail!("unexpected output from {shell}");
         };
 
+        // `SSH_CONNECTION` has the client's address and port, and then the server's.
         let ssh_address =
             connection.split(' ').nth(2).and_then(|address| address.parse::<Ipv4Addr>().ok());
 
@@ -187,8 +192,8 @@ impl Machine {
         }
 
         let findings = step(out, format!("checking {self}"), self.doctor()).await?;
-        let problems = findings.iter().filter(|one| one.is_problem());
-        let problems: String = problems.map(|one| format!("\n  {}", one.message)).collect();
+        let problems = findings.iter().filter(|finding| finding.is_problem());
+        let problems: String = problems.map(|finding| format!("\n  {}", finding.message)).collect();
         ensure!(
             problems.is_empty(),
             "{self} lacks what Dray needs; fix this, or add --skip-checks:{problems}"

@@ -65,6 +65,7 @@ pub(crate) fn load(
             .push(ManifestProblem::in_file(&names.join(", "), "no manifests found; nothing to do"));
     }
 
+    // Workloads go last, after the objects that they may use. The sort is stable.
     manifests.all.sort_by_key(|manifest| manifest.workload().is_some());
     if problems.is_empty() { Ok(manifests) } else { Err(ManifestProblems(problems)) }
 }

@@ -56,16 +56,16 @@ async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyh
             "scheduler/{id} was removed meanwhile"
         );
 
-        match status.schedulers.iter().find(|one| one.id == id) {
+        match status.schedulers.iter().find(|scheduler| scheduler.id == id) {
             Some(new) if !new.learner => {
-                return Ok(status.schedulers.iter().filter(|one| !one.learner).count());
+                return Ok(status.schedulers.iter().filter(|scheduler| !scheduler.learner).count());
             }
             Some(new) if new.reachable => {
                 let applied = new.applied;
-                let all = status.index;
+                let last_index = status.index;
                 waiting.set_message(
                     out,
-                    format!("scheduler/{id}: catching up, at log entry {applied} of {all}"),
+                    format!("scheduler/{id}: catching up, at log entry {applied} of {last_index}"),
                 );
             }
             Some(_) | None => waiting
@@ -88,6 +88,7 @@ pub(crate) async fn request_removal(
     Ok(client.call(remove).await?.voters as usize)
 }
 
+/// Removes scheduler `id` from the cluster, and its address from the contexts.
 pub(crate) async fn remove(
     id: u64,
     dry_run: bool,
@@ -100,7 +101,7 @@ pub(crate) async fn remove(
         .1
         .schedulers
         .into_iter()
-        .partition(|one| one.id == id);
+        .partition(|scheduler| scheduler.id == id);
 
     let voters = request_removal(id, dry_run, &client).await?;
     out.line(format_args!(
@@ -113,8 +114,12 @@ pub(crate) async fn remove(
         return Ok(());
     }
 
+    // A context that loses an address gets those of all remaining schedulers, so that it is never
+    // left without one.
     edit_contexts(connection, out, |servers| {
-        if servers.extract_if(.., |server| leaving.iter().any(|one| one.address == *server)).count()
+        if servers
+            .extract_if(.., |server| leaving.iter().any(|scheduler| scheduler.address == *server))
+            .count()
             > 0
         {
             add_addresses(servers, &staying);
@@ -130,7 +135,8 @@ fn fault_tolerance(voters: usize) -> String {
     }
 }
 
-/// Edits the scheduler addresses of the contexts that this command has used.
+/// Applies `edit` to the scheduler addresses of the contexts that have the same addresses as
+/// `connection`. Does nothing for a connection through a Unix socket, which has none.
 fn edit_contexts(
     connection: &Connection,
     out: &mut Printer,

@@ -94,11 +94,12 @@ fn has_labels_column(kind: ObjectKind, style: PrintOptions<'_>) -> bool {
 
 /// Returns an API object's table cells, with `-` for empty ones.
 pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
-    let (mut cells, more) = object.cells(style.now_ms);
+    let (mut cells, wide_cells) = object.cells(style.now_ms);
     if style.format == Format::Wide {
-        cells.extend(more);
+        cells.extend(wide_cells);
     }
 
+    // The cells have full names, which are displayed relative to the listed namespace.
     if object.kind().namespacing() != Namespacing::None {
         if style.scope.column().is_some() {
             cells.insert(0, object.namespace().to_owned());

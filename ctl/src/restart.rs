@@ -18,7 +18,8 @@ pub(crate) async fn send(
     let templates = workload.spec.iter().filter_map(|spec| spec.template.as_ref());
     let mut containers =
         templates.flat_map(|template| template.init_containers.iter().chain(&template.containers));
-    let pulls = containers.any(|container| container.image_pull_policy() == PullPolicy::Always);
+    let pulls_images =
+        containers.any(|container| container.image_pull_policy() == PullPolicy::Always);
     let name = workload.name().into();
 
     let request = RestartWorkloadRequest {
@@ -29,5 +30,8 @@ pub(crate) async fn send(
     };
     let restart =
         async |channel| WorkloadServiceClient::new(channel).restart_workload(request.clone()).await;
-    client.call_with(RetryPolicy::FailFast, (!pulls).then_some(ATTEMPT_TIMEOUT), restart).await
+    // A pull can take long, so an attempt that pulls has no timeout of its own.
+    client
+        .call_with(RetryPolicy::FailFast, (!pulls_images).then_some(ATTEMPT_TIMEOUT), restart)
+        .await
 }

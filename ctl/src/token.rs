@@ -29,6 +29,7 @@ pub(crate) struct TokenFlags {
 }
 
 impl TokenFlags {
+    /// Creates a token for `user`, and prints when it expires.
     pub(crate) async fn create(
         &self,
         user: &str,
@@ -61,7 +62,9 @@ impl TokenFlags {
     }
 }
 
-/// Returns a configuration file with which the user reaches the schedulers as this command does.
+/// Returns a configuration file with which the user reaches the schedulers as this command does. If
+/// `servers` is empty, the file lists all of the cluster's schedulers. Its namespace is the first
+/// one that the user's roles name.
 pub(crate) async fn context_of(
     user: &str,
     created: CreateTokenResponse,
@@ -71,7 +74,11 @@ pub(crate) async fn context_of(
     let mut servers = servers.to_vec();
     if servers.is_empty() {
         servers.extend(
-            cluster_status::status(client).await?.schedulers.into_iter().map(|one| one.address),
+            cluster_status::status(client)
+                .await?
+                .schedulers
+                .into_iter()
+                .map(|scheduler| scheduler.address),
         );
     }
 

@@ -38,10 +38,10 @@ pub(crate) async fn fetch_task_usage(
             .list_task_usage(request.clone())
             .await
     };
-    let mut all = client.call(list).await?.items;
-    all.sort_by_key(|task| Reverse(task.usage.unwrap_or_default().cpu_millis));
+    let mut tasks = client.call(list).await?.items;
+    tasks.sort_by_key(|task| Reverse(task.usage.unwrap_or_default().cpu_millis));
 
-    Ok(all)
+    Ok(tasks)
 }
 
 /// Renders the `top tasks` table.

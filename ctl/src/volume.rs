@@ -64,6 +64,8 @@ pub(crate) async fn move_to(
     Ok(out.line(format_args!("volume/{name} moved to {node}"))?)
 }
 
+/// Waits until the volume is on `node`. Fails once it is no longer moving there, or copying it has
+/// failed.
 async fn wait_until_moved(client: &Client, name: &str, node: &str) -> anyhow::Result<()> {
     let mut volumes = WatchCache::<Volume>::open(client, Selection::any_of("name", [name])).await?;
     loop {

@@ -61,6 +61,8 @@ impl<'a, T: Kind> WatchCache<'a, T> {
     /// Waits for the next change. Cancel-safe. While the watch restarts, the previous objects
     /// remain visible.
     pub(crate) async fn changed(&mut self) -> Result<(), CallError> {
+        // While the watch resends all objects, they collect in `incoming`. They replace `objects`
+        // only when complete, so that the caller never sees a partial list.
         loop {
             match (self.watch.next().await?, &mut self.incoming) {
                 (WatchEvent::Restarted, _) => self.incoming = Some(BTreeMap::new()),

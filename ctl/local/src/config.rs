@@ -85,8 +85,9 @@ pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)
     slow.map(|(key, value)| (key.to_owned(), value)).chain(chosen.iter().cloned()).collect()
 }
 
+/// Renders the configuration file of the node agent on `member`.
 fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl: &Path) -> String {
-    let top = entries([
+    let top_level = entries([
         ("name", quoted(member)),
         ("data_dir", path(&layout.data_dir(member))),
         ("run_dir", quoted(RUN_DIR)),
@@ -102,14 +103,19 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
     let labels = entries(labels.map(|(_, key, value)| (quoted(key), quoted(value))));
     let capacity = entries([("cpu", quoted(&choices.cpu)), ("memory", quoted(&choices.memory))]);
 
-    // The defaults would upgrade and reboot the host.
-    let word =
+    let shell_quote =
         |path: &Path| shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned();
 
-    // On a real machine, `dray-drain.service` does this.
+    // The default maintenance commands would upgrade and reboot the host, so they are replaced. The
+    // reboot command drains the node first, as `dray-drain.service` does on a real machine.
     let agent = clusterctl.with_file_name("dray-node-agent");
-    let drain = format!("{} --config {} --drain", word(&agent), word(&layout.config(member)));
-    let reboot = format!("{} local --dir {} reboot {member}", word(clusterctl), word(&layout.dir));
+    let drain =
+        format!("{} --config {} --drain", shell_quote(&agent), shell_quote(&layout.config(member)));
+    let reboot = format!(
+        "{} local --dir {} reboot {member}",
+        shell_quote(clusterctl),
+        shell_quote(&layout.dir)
+    );
     let maintenance = entries([
         ("reboot_command", quoted(format!("{drain}; {reboot}"))),
         ("upgrade_command", quoted("echo a local node has no packages of its own")),
@@ -117,7 +123,7 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
     ]);
 
     format!(
-        "{top}\n[maintenance]\n{maintenance}\n[tls]\n{}\n[labels]\n{labels}\n[capacity]\n\
+        "{top_level}\n[maintenance]\n{maintenance}\n[tls]\n{}\n[labels]\n{labels}\n[capacity]\n\
          {capacity}",
         tls(layout, member)
     )

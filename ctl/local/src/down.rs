@@ -55,12 +55,15 @@ struct HostResources {
 /// Fails at once if another command holds the cluster's lock. A failed cleanup step doesn't stop
 /// the others, and all failures are returned together, but no files are deleted after one.
 pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)) -> Result<()> {
-    let _held = dir.exists().then(|| lock(dir)).transpose()?;
+    let _lock = dir.exists().then(|| lock(dir)).transpose()?;
     let resources = HostResources::find(dir)?;
     let mut failures = Vec::new();
 
     on_progress("processes".to_owned());
     failures.extend(stop_recorded(&resources, retain).err());
+
+    // A killed agent may have left a volume frozen in its mount namespace, which would keep the
+    // loop device busy. Only the pins of mount namespaces are in `dir`.
     let mount_pins = resources.pins.iter().filter(|pin| pin.starts_with(dir));
     failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
     failures.extend(kill_members(&resources).err());
@@ -117,6 +120,9 @@ impl HostResources {
         // a record.
         let record = ClusterRecord::load(dir).ok().flatten();
         let record = record.map_or_else(|| ClusterRecord::without_members(dir), Ok)?;
+
+        // A cluster in another directory may own these names, for example the one that `dir` was
+        // copied from. Its resources must be left alone.
         if owner::is_owner(dir, &record.layout)? {
             resources.pins.extend(namespaces::find_netns(&record.layout)?);
             resources.cgroups = record.cgroups;

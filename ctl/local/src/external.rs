@@ -88,8 +88,11 @@ fn start(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> R
 /// Starts pasta (user-mode networking) in `fabric`, the network namespace of the local cluster's
 /// bridge, and waits until that namespace has a default route.
 fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
-    let pin = layout.fabric();
+    let netns_path = layout.fabric();
     let resolver = RESOLVER.to_string();
+
+    // With `--foreground`, pasta doesn't daemonize, so the PID that `start` records stays valid.
+    // `--runas 0` keeps it running as root, and `--config-net` has it set up addresses and routes.
     let options = [
         "--foreground",
         "--quiet",
@@ -100,7 +103,8 @@ fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
         &resolver,
         "--netns",
     ];
-    let arguments: Vec<&OsStr> = options.iter().map(OsStr::new).chain([pin.as_os_str()]).collect();
+    let arguments: Vec<&OsStr> =
+        options.iter().map(OsStr::new).chain([netns_path.as_os_str()]).collect();
     start(layout, HELPER_DIRS[0], &find_pasta()?, &arguments)?;
 
     let deadline = Instant::now() + LINK_TIMEOUT;

@@ -101,23 +101,24 @@ pub(crate) async fn wait(
     let deadline = Instant::now() + timeout;
     loop {
         let health = check_all(layout).await;
+        // An exited daemon will never become ready, so fail at once, with the end of its log.
         let dead = health.iter().filter(|(_, health)| **health == Health::Dead);
         for (member, _) in dead {
             check_running(layout, *member)?;
         }
 
-        let missing = health.iter().filter(|(_, health)| !health.is_healthy());
-        let missing = missing.map(|(member, _)| member.to_string()).collect::<Vec<_>>().join(", ");
-        if missing.is_empty() {
+        let unready = health.iter().filter(|(_, health)| !health.is_healthy());
+        let unready = unready.map(|(member, _)| member.to_string()).collect::<Vec<_>>().join(", ");
+        if unready.is_empty() {
             return Ok(());
         }
 
         if Instant::now() > deadline {
             let logs = layout.dir.join("logs");
-            bail!("timed out waiting for {missing} to become ready; see {}", logs.display());
+            bail!("timed out waiting for {unready} to become ready; see {}", logs.display());
         }
 
-        on_progress(format!("waiting for {missing}"));
+        on_progress(format!("waiting for {unready}"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -136,11 +137,11 @@ pub(crate) async fn join(layout: &Layout, scheduler: Member) -> Result<()> {
     }
 
     let deadline = Instant::now() + START_TIMEOUT;
-    // Some of the earlier schedulers may be starting, or may have been removed.
+    // Ask the earlier schedulers in turn, because some may be starting, or may have been removed.
     let mut earlier = (1..scheduler.number).map(Member::scheduler).cycle();
     loop {
-        let through = earlier.next().unwrap_or(scheduler);
-        match add_scheduler(&layout.socket(through), scheduler).await {
+        let sponsor = earlier.next().unwrap_or(scheduler);
+        match add_scheduler(&layout.socket(sponsor), scheduler).await {
             Ok(()) => return Ok(()),
             Err(error) if Instant::now() > deadline => {
                 return Err(error.context(format!("failed to add {scheduler}")));

@@ -89,15 +89,20 @@ impl Cluster {
         on_progress: &mut dyn FnMut(String),
     ) -> Result<Self> {
         let dir = layout::resolve(dir)?;
-        let _held = up::open_dir(&dir)?;
+        let _lock = up::open_dir(&dir)?;
         let mut record = up::plan_cluster(&dir, ClusterRecord::open(&dir)?, options)?;
+
+        // Record which schedulers the user has removed from the cluster, so that they aren't
+        // started again.
         let removed = health::check_all(&record.layout)
             .await
             .into_iter()
-            .filter(|(_, is)| *is == Health::Removed);
+            .filter(|(_, health)| *health == Health::Removed);
         record.removed.extend(removed.map(|(member, _)| member.number));
         up::bring_up(&record, binaries, on_progress).await?;
 
+        // Add the new schedulers to the Raft cluster. Each join is persisted, so that no later `up`
+        // repeats it.
         while record.joined < record.layout.schedulers {
             record.joined += 1;
             health::join(&record.layout, Member::scheduler(record.joined)).await?;

@@ -98,6 +98,8 @@ pub(crate) fn inside<T: Send>(
     let open =
         |pin: &Path| File::open(pin).with_context(|| format!("failed to open {}", pin.display()));
     let network = open(&layout.netns(member))?;
+
+    // Only nodes have a mount namespace of their own.
     let mounts = match member.role {
         Role::Node => Some(open(&layout.mount_pin(member))?),
         Role::Scheduler | Role::Client => None,

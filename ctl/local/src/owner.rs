@@ -22,14 +22,16 @@ use crate::layout::record_file;
 /// in another directory owns them.
 pub(crate) fn claim(layout: &Layout) -> Result<()> {
     let mark = layout.owner_mark();
-    let marks = mark.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(marks).with_context(|| format!("failed to create {}", marks.display()))?;
+    let marks_dir = mark.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(marks_dir)
+        .with_context(|| format!("failed to create {}", marks_dir.display()))?;
 
     match symlink(&layout.dir, &mark) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        made => return made.with_context(|| format!("failed to create {}", mark.display())),
+        created => return created.with_context(|| format!("failed to create {}", mark.display())),
     }
 
+    // The names are already claimed, which is fine if an earlier `up` of this cluster did that.
     let owner = find_owner(layout)?.unwrap_or_else(|| layout.dir.clone());
     ensure!(
         owner == layout.dir,

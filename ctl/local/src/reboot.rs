@@ -27,17 +27,21 @@ pub(crate) async fn reboot(
         "only a node can be rebooted; use `local kill` and `local start` for {node}"
     );
 
+    // Outside of the host's mount namespace, this process runs on a node, as the agent's reboot
+    // command does. Powering that node off would kill it halfway.
     if let Some(host) = host_mounts(layout)
         && host.metadata()?.ino() != fs::metadata("/proc/self/ns/mnt")?.ino()
     {
         return start_on_host(layout, &host, node, binaries);
     }
 
-    let _held = state::lock(&layout.dir)?;
+    let _lock = state::lock(&layout.dir)?;
     let fabric = NetNs::open(&layout.fabric()).context("the cluster is stopped")?;
-    // A machine that loses power sends no further packet.
+    // Unplug the node before killing anything: a machine that loses power sends no further packet.
     VirtualSwitch::ensure(&fabric).await?.cut(&node.to_string()).await?;
     down::power_off(record, node)?;
+
+    // Power the node on again, in new namespaces.
     up::connect(layout, node).await?;
     if !record.choices.is_isolated {
         external::join_member(layout, node).await?;

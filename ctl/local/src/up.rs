@@ -64,8 +64,8 @@ pub(crate) fn plan_cluster(
 ) -> Result<ClusterRecord> {
     let Some(mut record) = existing else { return new_cluster(dir, options) };
     let Layout { schedulers, nodes, .. } = record.layout;
-    let wanted = (options.schedulers.unwrap_or(schedulers), options.nodes.unwrap_or(nodes));
-    if wanted.0 < schedulers || wanted.1 < nodes {
+    let wanted_size = (options.schedulers.unwrap_or(schedulers), options.nodes.unwrap_or(nodes));
+    if wanted_size.0 < schedulers || wanted_size.1 < nodes {
         bail!(
             "cannot resize the cluster in {}: it has {schedulers} schedulers and {nodes} nodes, \
              and can only grow; remove it first with `clusterctl local down`",
@@ -87,7 +87,7 @@ pub(crate) fn plan_cluster(
         );
     }
 
-    (record.layout.schedulers, record.layout.nodes) = wanted;
+    (record.layout.schedulers, record.layout.nodes) = wanted_size;
     apply_options(&mut record.choices, options);
     Ok(record)
 }
@@ -151,11 +151,15 @@ pub(crate) async fn bring_up(
     on_progress("generating certificates and configuration".to_owned());
     write_files(record, binaries)?;
     on_progress("creating network namespaces and the underlay network".to_owned());
+
+    // A colocated scheduler shares the machine of a node, which is connected only once.
     for member in layout.members().into_iter().filter(|member| layout.machine(*member) == *member) {
         connect(layout, member).await?;
     }
 
-    let joined =
+    // The cluster also works without access to the host's network, so a failure is only reported,
+    // after the daemons have started.
+    let external_access =
         if record.choices.is_isolated { Ok(()) } else { external::join(layout, binaries).await };
     let is_removed =
         |member: &Member| member.role == Role::Scheduler && record.removed.contains(&member.number);
@@ -165,7 +169,7 @@ pub(crate) async fn bring_up(
         }
     }
 
-    if let Err(error) = joined {
+    if let Err(error) = external_access {
         on_progress(format!("tasks will have no external network access: {error:#}"));
     }
 
@@ -232,14 +236,15 @@ fn write_files(record: &ClusterRecord, binaries: &Binaries) -> Result<()> {
 pub(crate) async fn connect(layout: &Layout, member: Member) -> Result<()> {
     let wire = VirtualSwitch::ensure(&namespaces::ensure_netns(&layout.fabric())?).await?;
     let machine = namespaces::ensure_netns(&layout.netns(member))?;
-    // The first address is the machine's primary one.
-    for own in
+    // The machine gets the address of each member on it, such as a colocated scheduler. Its own
+    // address comes first, which makes that the primary one.
+    for resident in
         [member].into_iter().chain(layout.members_on(member).filter(|guest| *guest != member))
     {
         wire.ensure_cable(
             &member.to_string(),
             &machine,
-            Ipv4Net::new(own.underlay(), UNDERLAY_PREFIX)?,
+            Ipv4Net::new(resident.underlay(), UNDERLAY_PREFIX)?,
         )
         .await?;
     }

@@ -62,25 +62,30 @@ pub(super) async fn deploy(
     out: &mut Printer,
     report: impl Fn(&Applied, &mut Printer) -> anyhow::Result<()>,
 ) -> anyhow::Result<Deployed> {
-    // Only this machine can warn about its files, and it must do so before it sends them.
-    let warnings: Vec<String> = project.warnings.iter().map(ToString::to_string).collect();
-    for warning in &warnings {
+    // Warn about the local files before they are sent. The scheduler converts them again and
+    // repeats these warnings, which are then skipped.
+    let local_warnings: Vec<String> = project.warnings.iter().map(ToString::to_string).collect();
+    for warning in &local_warnings {
         out.warning(warning);
     }
 
+    // Several services may share an image, which is built only once.
     let mut built = BTreeSet::new();
-    for wanted in &project.builds {
-        if built.insert(&wanted.image) {
-            let building = ensure_image(client, wanted, options.build, out);
-            building.await.with_context(|| wanted.location.to_string())?;
+    for image_build in &project.builds {
+        if built.insert(&image_build.image) {
+            let building = ensure_image(client, image_build, options.build, out);
+            building.await.with_context(|| image_build.location.to_string())?;
         }
     }
 
-    let others: Vec<&Manifest> = manifests.all.iter().filter(|one| !one.is_generated()).collect();
-    let document =
-        |one: &&Manifest| wire::Document { object: Some(one.document.definition.clone()) };
+    // The scheduler generates the project's manifests from its files, so only the others are sent.
+    let plain_manifests: Vec<&Manifest> =
+        manifests.all.iter().filter(|manifest| !manifest.is_generated()).collect();
+    let document = |manifest: &&Manifest| wire::Document {
+        object: Some(manifest.document.definition.clone()),
+    };
     let request = wire::ApplyComposeRequest {
-        documents: others.iter().map(document).collect(),
+        documents: plain_manifests.iter().map(document).collect(),
         timeout: dray_proto::time::duration(client.wait_limit().unwrap_or(Duration::MAX)),
         validate_only: options.dry_run,
         ..request_for(&manifests.bundle)
@@ -98,47 +103,55 @@ pub(super) async fn deploy(
                 }
                 Ok(Some(Message::Orphan(name))) if options.prune => deployed.orphans.push(name),
                 Ok(Some(Message::Orphan(name))) => warn_about_orphan(&name, out),
-                Ok(Some(Message::Warning(text))) if !warnings.contains(&text) => out.warning(text),
+                Ok(Some(Message::Warning(text))) if !local_warnings.contains(&text) => {
+                    out.warning(text)
+                }
                 Ok(Some(Message::Note(text))) => out.note(text),
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(deployed),
+                // An error after the first result needs other wording: something was changed.
                 Err(error) if deployed.results.is_empty() => return Err(error.into()),
-                Err(error) => return Err(late_error(request::locate(error.into(), &others))),
+                Err(error) => {
+                    return Err(late_error(request::locate(error.into(), &plain_manifests)));
+                }
             }
         }
     };
 
-    request::call(client, start, out, follow).await.map_err(|error| request::locate(error, &others))
+    request::call(client, start, out, follow)
+        .await
+        .map_err(|error| request::locate(error, &plain_manifests))
 }
 
-/// Returns the request that has a bundle's files, variables and options.
+/// Returns a request with a bundle's Compose files, variables and options, and its attachments: the
+/// local files and directories that the Compose files refer to.
 fn request_for(bundle: &Bundle) -> wire::ApplyComposeRequest {
-    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let path_text = |path: &Path| path.to_string_lossy().into_owned();
 
     let mut request = wire::ApplyComposeRequest {
         project: bundle.options.name.clone().unwrap_or_default(),
         environment: bundle.options.environment.clone(),
         profiles: bundle.options.profiles.clone(),
-        env_files: bundle.options.env_files.iter().map(|path| text(path)).collect(),
-        directory: text(&bundle.directory),
+        env_files: bundle.options.env_files.iter().map(|path| path_text(path)).collect(),
+        directory: path_text(&bundle.directory),
         ..Default::default()
     };
 
     for (path, content) in &bundle.files {
-        request.files.push(wire::ComposeFile { path: text(path), text: content.clone() });
+        request.files.push(wire::ComposeFile { path: path_text(path), text: content.clone() });
     }
 
     for (path, attachment) in &bundle.attachments {
-        let mut written = wire::ComposeAttachment { path: text(path), ..Default::default() };
+        let mut encoded = wire::ComposeAttachment { path: path_text(path), ..Default::default() };
         match attachment {
             Attachment::File { content, permissions } => {
-                written.binary = content.clone().into();
-                written.secret = permissions.is_private;
-                written.executable = permissions.is_executable;
+                encoded.binary = content.clone().into();
+                encoded.secret = permissions.is_private;
+                encoded.executable = permissions.is_executable;
             }
-            Attachment::Directory => written.directory = true,
+            Attachment::Directory => encoded.directory = true,
         }
-        request.attachments.push(written);
+        request.attachments.push(encoded);
     }
 
     request
@@ -195,17 +208,18 @@ pub(crate) async fn check_owner(
     {
         let name = &existing.metadata().name;
         let labels = &existing.metadata().labels;
-        let is_own = labels.get(PROJECT_LABEL) == Some(&project.name);
+        let is_in_project = labels.get(PROJECT_LABEL) == Some(&project.name);
         let is_deleting = existing.status.as_ref().is_some_and(|status| status.deleting);
         match service(project, name) {
-            Some(wanted) if !is_own => problems.push(ManifestProblem::in_compose(
-                wanted.manifest.origin(""),
+            Some(declared) if !is_in_project => problems.push(ManifestProblem::in_compose(
+                declared.manifest.origin(""),
                 &format!(
                     "workload/{name} already exists and does not belong to this project; \
                           choose another name with --project-name"
                 ),
             )),
-            None if is_own
+            // A workload of an inactive Compose profile is still in the files, so it is no orphan.
+            None if is_in_project
                 && !is_deleting
                 && !project.inactive.contains(&namespace::short(name)) =>
             {
@@ -268,13 +282,14 @@ pub(crate) async fn delete_namespace(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let name = &project.name;
-    let is_own = |found: Namespace| found.metadata().labels.get(PROJECT_LABEL) == Some(name);
-    if name == namespace::DEFAULT || !client.find(name).await?.is_some_and(is_own) {
+    let is_from_compose =
+        |found: Namespace| found.metadata().labels.get(PROJECT_LABEL) == Some(name);
+    if name == namespace::DEFAULT || !client.find(name).await?.is_some_and(is_from_compose) {
         return Ok(());
     }
 
-    if let Some(left) = find_leftover(client, name).await? {
-        out.note(format_args!("namespace/{name} is kept because it still has {left}"));
+    if let Some(leftover) = find_leftover(client, name).await? {
+        out.note(format_args!("namespace/{name} is kept because it still has {leftover}"));
         return Ok(());
     }
 
@@ -293,12 +308,13 @@ pub(crate) async fn delete_namespace(
         deleted => deleted?,
     }
 
-    let done = if client.find::<Namespace>(name).await?.is_some() {
+    // A namespace is deleted asynchronously, and this doesn't wait for it.
+    let outcome = if client.find::<Namespace>(name).await?.is_some() {
         "is being deleted"
     } else {
         "deleted"
     };
-    Ok(out.line(format_args!("namespace/{name} {done}"))?)
+    Ok(out.line(format_args!("namespace/{name} {outcome}"))?)
 }
 
 /// Returns an object that deleting a namespace would take along, as `KIND/NAME`.
@@ -324,8 +340,8 @@ async fn ensure_image(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let name = normalized(&wanted.image);
-    let known = client.find::<Image>(&name).await?;
-    if known.is_some() && policy != BuildPolicy::Always && !wanted.always {
+    let existing = client.find::<Image>(&name).await?;
+    if existing.is_some() && policy != BuildPolicy::Always && !wanted.always {
         return Ok(());
     }
 
@@ -335,7 +351,9 @@ async fn ensure_image(
     }
 
     out.note(format_args!("building image/{name}"));
-    let inline = wanted
+
+    // The temporary file is deleted when this variable is dropped, after the build.
+    let inline_dockerfile = wanted
         .inline
         .as_deref()
         .map(temporary_file)
@@ -344,7 +362,7 @@ async fn ensure_image(
 
     let options = BuildOptions {
         context: wanted.context.clone(),
-        dockerfile: inline
+        dockerfile: inline_dockerfile
             .as_ref()
             .map(|file| file.path().into())
             .or_else(|| wanted.dockerfile.clone()),

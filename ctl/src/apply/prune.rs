@@ -25,8 +25,8 @@ pub(super) struct PruneScope {
 }
 
 impl PruneScope {
-    /// Returns the workloads that match `selector` in the namespaces of the manifests' workloads,
-    /// or else those of the Compose project.
+    /// Returns the scope for pruning. With a `selector`, that is the workloads that match it in the
+    /// namespaces of the manifests' workloads. Without one, it is the Compose project's workloads.
     ///
     /// # Errors
     /// Fails without either scope, and if the selector doesn't describe the manifests.
@@ -35,7 +35,7 @@ impl PruneScope {
         selector: Option<&Selector>,
     ) -> anyhow::Result<PruneScope> {
         let mut kept: BTreeSet<String> =
-            manifests.workloads().map(|one| one.name().into()).collect();
+            manifests.workloads().map(|workload| workload.name().into()).collect();
         if kept.is_empty() {
             bail_usage!("--prune needs a workload in the files; to delete all, use `delete -l`");
         }
@@ -54,6 +54,7 @@ impl PruneScope {
             ),
         };
 
+        // The workloads of inactive profiles are in the Compose files, but have no manifests.
         if let Some(project) = &manifests.project {
             kept.extend(
                 project.inactive.iter().map(|name| namespace::qualify(name, &project.name)),

@@ -25,10 +25,12 @@ fn with_candidates(command: Command) -> Command {
     command.mut_args(add_candidates).mut_subcommands(with_candidates)
 }
 
+/// Makes the shell complete `arg` with the names that its placeholder stands for. The names are
+/// fetched only when the user asks for completion.
 fn add_candidates(arg: Arg) -> Arg {
     let value_name =
         arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string).unwrap_or_default();
-    let list: Box<dyn Fn() -> Vec<String> + Send + Sync> = match value_name.as_str() {
+    let list_names: Box<dyn Fn() -> Vec<String> + Send + Sync> = match value_name.as_str() {
         "CONTEXT" => Box::new(|| {
             ClientConfig::load()
                 .unwrap_or_default()
@@ -50,7 +52,7 @@ fn add_candidates(arg: Arg) -> Arg {
         },
     };
     arg.add(ArgValueCandidates::new(move || {
-        list().into_iter().map(CompletionCandidate::new).collect()
+        list_names().into_iter().map(CompletionCandidate::new).collect()
     }))
 }
 

@@ -77,13 +77,15 @@ pub(super) fn command() -> Command {
 /// topic, because clap can't group them. Only `--help` describes each one.
 pub(super) fn with_topics() -> Command {
     let command = Cli::command();
+
+    // A style prints its escape sequence as `{style}`, and the one that resets it as `{style:#}`.
     let heading = *command.get_styles().get_header();
     let literal = *command.get_styles().get_literal();
 
-    let mut short = vec![format!("{heading}Commands:{heading:#}")];
-    let mut long = Vec::new();
+    let mut short_help = vec![format!("{heading}Commands:{heading:#}")];
+    let mut long_help = Vec::new();
     for (title, names) in TOPICS {
-        short.push(format!("  {title:<16} {literal}{names}{literal:#}"));
+        short_help.push(format!("  {title:<16} {literal}{names}{literal:#}"));
 
         let mut section = format!("{heading}{title}:{heading:#}");
         for subcommand in names.split(' ').filter_map(|name| command.find_subcommand(name)) {
@@ -91,17 +93,18 @@ pub(super) fn with_topics() -> Command {
             let about = subcommand.get_about().cloned().unwrap_or_default();
             section += &format!("\n  {literal}{name:<13}{literal:#} {about}");
         }
-        long.push(section);
+        long_help.push(section);
     }
 
+    // The template has no `{subcommands}`; the lists above take their place as `{before-help}`.
     let template = format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{{before-help}}\
          {heading}Options:{heading:#}\n{{options}}{{after-help}}"
     );
     command
         .help_template(template)
-        .before_help(short.join("\n"))
-        .before_long_help(long.join("\n\n"))
+        .before_help(short_help.join("\n"))
+        .before_long_help(long_help.join("\n\n"))
 }
 
 /// Moves the examples of a command and its subcommands from `-h` to `--help`.
@@ -128,15 +131,15 @@ const FLAG_HINTS: &[(&str, &str)] = &[
 /// Replaces clap's guess by the equivalent, if the error is about a command or flag of kubectl or
 /// docker. `path` is the subcommand that has failed to parse, such as `rollout undo`.
 pub(super) fn with_hint(mut error: clap::Error, path: &str) -> clap::Error {
-    let typed = |context| error.get(context).map(ToString::to_string).unwrap_or_default();
+    let typed_word = |context| error.get(context).map(ToString::to_string).unwrap_or_default();
     let hint = match error.kind() {
         ErrorKind::InvalidSubcommand => {
-            let word = typed(ContextKind::InvalidSubcommand);
+            let word = typed_word(ContextKind::InvalidSubcommand);
             let equivalent = lookup(EQUIVALENTS, &word).map(|commands| format!("use {commands}"));
             command_hint(path, &word).or(equivalent)
         }
         ErrorKind::UnknownArgument => {
-            let word = typed(ContextKind::InvalidArg);
+            let word = typed_word(ContextKind::InvalidArg);
             command_hint(path, &word).or(lookup(FLAG_HINTS, &word))
         }
         _ => None,

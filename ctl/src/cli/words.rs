@@ -25,6 +25,8 @@ impl<'a> Invocation<'a> {
             if word == "--" {
                 break;
             } else if word.starts_with('-') {
+                // Skip the flag's value, which could look like a subcommand. The root has the
+                // global flags.
                 let flags: Vec<&Arg> =
                     command.get_arguments().chain(root.get_arguments()).collect();
                 if is_followed_by_value(&word, &flags) {

@@ -73,43 +73,49 @@ pub(crate) async fn run(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let wanted = args.container.resolve(client).await?;
-    let session = Session::open(client, &wanted).await?;
-    let sends = session.attached.stdin && !args.no_stdin;
-    let is_raw = sends && session.attached.tty && std::io::stdin().is_terminal();
+    let container = args.container.resolve(client).await?;
+    let session = Session::open(client, &container).await?;
+    let forwards_stdin = session.attached.stdin && !args.no_stdin;
+    let is_raw = forwards_stdin && session.attached.tty && std::io::stdin().is_terminal();
     let mut terminated = signal(SignalKind::terminate())?;
     let mut hung_up = signal(SignalKind::hangup())?;
 
-    // Every exit path from here drops `_raw`, which restores the terminal. In raw mode, lines need
-    // an explicit carriage return.
-    let _raw = if is_raw {
+    // Every exit path from here drops `_raw_mode`, which restores the terminal. In raw mode, lines
+    // need an explicit carriage return.
+    let _raw_mode = if is_raw {
         Some(RawMode::enter().context("failed to put the terminal into raw mode")?)
     } else {
         None
     };
-    let keys = if is_raw { Some(args.detach_keys.clone()) } else { None };
 
-    let no_input = if sends || args.no_stdin {
+    // Raw mode passes Ctrl-C on to the container, so detaching needs a key sequence instead.
+    let detach_keys = if is_raw { Some(args.detach_keys.clone()) } else { None };
+
+    let input_notice = if forwards_stdin || args.no_stdin {
         ""
     } else {
         " Input is disabled: the container does not set `stdin: true`."
     };
 
-    let how = keys.as_ref().map_or("ctrl-c", |keys| &keys.text);
-    out.note(format_args!("Attached to {}; detach with {how}.{no_input}\r", wanted.task));
-    let (typing, typed) = mpsc::channel(16);
+    let detach_hint = detach_keys.as_ref().map_or("ctrl-c", |detach_keys| &detach_keys.text);
+    out.note(format_args!(
+        "Attached to {}; detach with {detach_hint}.{input_notice}\r",
+        container.task
+    ));
+    let (input_sender, input) = mpsc::channel(16);
     let (detach, detached) = oneshot::channel();
-    if sends {
-        std::thread::spawn(move || read_stdin(&typing, keys, detach));
+    if forwards_stdin {
+        std::thread::spawn(move || read_stdin(&input_sender, detach_keys, detach));
     }
 
     tokio::select! {
         // Dropping `follow` detaches, which is what the other arms want.
-        code = follow(session, (client, &wanted), typed, out) => Ok(ExitCode::from(code?)),
+        code = follow(session, (client, &container), input, out) => Ok(ExitCode::from(code?)),
+        // By shell convention, the exit code after a signal is 128 plus its number.
         signal = termination_signal(&mut terminated, &mut hung_up) =>
             Ok(ExitCode::from(128 + signal)),
         Ok(()) = detached => {
-            out.note(format_args!("\r\nDetached; {} is still running.\r", wanted.task));
+            out.note(format_args!("\r\nDetached; {} is still running.\r", container.task));
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -119,21 +125,22 @@ pub(crate) async fn run(
 /// after each live migration. Returns the container's exit code.
 async fn follow(
     mut session: Session,
-    (client, wanted): (&Client, &ContainerRef),
-    mut typed: mpsc::Receiver<Vec<u8>>,
+    (client, container): (&Client, &ContainerRef),
+    mut input: mpsc::Receiver<Vec<u8>>,
     out: &mut Printer,
 ) -> anyhow::Result<u8> {
     loop {
         let code = tokio::select! {
             // Input in flight is lost when the connection breaks. The note below warns the user.
             code = show(&mut session.output, out) => code?,
-            Err(error) = send(&session.requests, &mut typed) => return Err(error.into()),
+            Err(error) = send(&session.requests, &mut input) => return Err(error.into()),
         };
         if let Some(code) = code {
             return Ok(code);
         }
 
-        session = Session::reopen(client, wanted).await.context(
+        // The stream has ended without an exit code, so the container may still be running.
+        session = Session::reopen(client, container).await.context(
             "failed to reattach to the container after a migration or a lost connection",
         )?;
         out.note(
@@ -177,6 +184,8 @@ async fn show(
     loop {
         let message = match next(output).await {
             Ok(Some(response)) => response.message,
+            // The container is no longer running, so reattaching is pointless. A migration ends the
+            // stream with another code.
             Err(error) if error.code() == Some(Code::FailedPrecondition) => {
                 return Err(error.into());
             }
@@ -212,19 +221,19 @@ async fn send(
     Ok(())
 }
 
-/// Reads stdin until EOF or the detach sequence. Runs on its own thread, because a terminal read
-/// can't be cancelled.
+/// Sends stdin to `input_sender` until EOF or the detach sequence, which it reports on `detach`.
+/// Runs on its own thread, because a terminal read can't be cancelled.
 fn read_stdin(
-    typing: &mpsc::Sender<Vec<u8>>,
+    input_sender: &mpsc::Sender<Vec<u8>>,
     mut keys: Option<DetachKeys>,
     detach: oneshot::Sender<()>,
 ) {
     let mut buffer = vec![0; 32 << 10];
     while let Ok(length @ 1..) = std::io::stdin().read(&mut buffer) {
-        let piece = &buffer[..length];
-        let (passed, detaches) =
-            keys.as_mut().map_or_else(|| (piece.to_vec(), false), |keys| keys.filter(piece));
-        if !passed.is_empty() && typing.blocking_send(passed).is_err() {
+        let chunk = &buffer[..length];
+        let (input, detaches) =
+            keys.as_mut().map_or_else(|| (chunk.to_vec(), false), |keys| keys.filter(chunk));
+        if !input.is_empty() && input_sender.blocking_send(input).is_err() {
             return;
         }
 

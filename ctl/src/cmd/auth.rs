@@ -61,9 +61,12 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let ask =
+    let get_identity =
         async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
-    let identity = client.call(ask).await?;
+    let identity = client.call(get_identity).await?;
+
+    // The cluster only reports the caller's roles. `can-i` checks them against the access rules
+    // that are compiled into this binary.
     let roles = identity.roles.iter().filter_map(|role| role.parse().ok()).collect();
     let user = UserSpec { roles, ..UserSpec::default() };
 
@@ -112,23 +115,24 @@ fn show(identity: &Identity, format: Format, out: &mut Printer) -> anyhow::Resul
     Ok(())
 }
 
-/// Finds the call that the words spell, ignoring case and a plural. One word may also be the start
-/// of only one call.
+/// Finds the API call that the words spell, ignoring case and a plural, and returns it with the
+/// right that it requires. A prefix is enough if only one call starts with it.
 fn find_call(words: &[String]) -> Result<(&'static str, Right), UsageError> {
     let wanted = normalized(&words.concat());
-    let similar: Vec<_> =
+    let prefix_matches: Vec<_> =
         access::calls().filter(|(call, _)| normalized(call).starts_with(&wanted)).collect();
-    if let Some(exact) = similar.iter().find(|(call, _)| normalized(call) == wanted) {
+    if let Some(exact) = prefix_matches.iter().find(|(call, _)| normalized(call) == wanted) {
         return Ok(*exact);
     }
-    if let [only] = similar[..] {
+    if let [only] = prefix_matches[..] {
         return Ok(only);
     }
 
-    let last = words.last().map(|word| normalized(word)).unwrap_or_default();
+    // No single call matches, so suggest those that contain the last word, such as `task`.
+    let last_word = words.last().map(|word| normalized(word)).unwrap_or_default();
     let related: Vec<_> = access::calls()
         .map(|(call, _)| call)
-        .filter(|call| normalized(call).contains(&last))
+        .filter(|call| normalized(call).contains(&last_word))
         .collect();
     let hint = if related.is_empty() {
         "see docs/api-reference.md".into()

@@ -153,6 +153,8 @@ pub(crate) async fn run(
             return listing::list(ObjectKind::Checkpoint, options, client, namespace, out).await;
         }
         Command::Restore { name, as_workload, allow_file_renumbering, wait, dry_run } => {
+            // A new workload belongs to the checkpoint's namespace. If `as_workload` is empty, the
+            // original task is restored.
             let request = RestoreCheckpointRequest {
                 as_workload: name_beside(name, ObjectKind::Workload, as_workload)?,
                 name: name.clone(),
@@ -172,8 +174,8 @@ pub(crate) async fn run(
         Command::Delete { names, dry_run } => {
             let checkpoints =
                 ObjectSelection { kind: ObjectKind::Checkpoint, names: names.clone() };
-            let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
-            return Ok(deletion::delete_objects(client, &checkpoints, how, out).await?.1);
+            let options = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
+            return Ok(deletion::delete_objects(client, &checkpoints, options, out).await?.1);
         }
         Command::Export { name, output } => {
             return file::export(client, name, output.as_deref(), out).await;

@@ -70,14 +70,17 @@ enum Command {
     },
 }
 
+/// Runs a `clusterctl context` subcommand. `flags` are the global connection flags, which `create`
+/// saves.
 pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<ExitCode> {
     let mut config = ClientConfig::load()?;
-    let done = match &args.command {
+    let message = match &args.command {
         Command::List { output } => return list(&config, *output, out).map(|()| ExitCode::SUCCESS),
         Command::Create { name } => insert(&mut config, name, from_flags(flags)?)?,
         Command::Import { name, file } => {
             let context = from_file(file)
                 .with_context(|| format!("failed to read a context from {}", file.display()))?;
+            // Importing a context of the same cluster again only renews its credentials.
             match config.contexts.get_mut(name).filter(|old| old.is_renewed_by(&context)) {
                 Some(old) => {
                     old.token = context.token;
@@ -87,6 +90,8 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
                 None => insert(&mut config, name, context)?,
             }
         }
+        // `get` fails for an unknown name. It also knows the built-in `default`, which isn't in
+        // `contexts`.
         Command::Use { name } => {
             config.get(name)?;
             config.current_context = Some(name.clone());
@@ -104,7 +109,7 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
     };
 
     config.save()?;
-    out.line(done)?;
+    out.line(message)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -124,12 +129,15 @@ fn from_file(path: &Path) -> Result<ClusterContext> {
     file.contexts.get(file.current()).cloned().context("it has no `currentContext`")
 }
 
+/// Builds a context from the connection flags. Paths become absolute, so that the context works in
+/// any directory.
 fn from_flags(flags: &Connection) -> Result<ClusterContext> {
-    let has_files = [&flags.ca, &flags.cert, &flags.key].into_iter().any(Option::is_some);
+    // A context can store a certificate directory, but not the paths of single files.
+    let has_cert_files = [&flags.ca, &flags.cert, &flags.key].into_iter().any(Option::is_some);
     let absolute = |path| std::path::absolute(path).map(Some);
     let base = ClusterContext { namespace: flags.namespace.clone(), ..Default::default() };
     match (flags.server.as_slice(), &flags.cert_dir, &flags.socket) {
-        ([_, ..], Some(dir), None) if !has_files => {
+        ([_, ..], Some(dir), None) if !has_cert_files => {
             ensure!(
                 dir.join("ca.pem").exists(),
                 "certificate directory {} has no ca.pem",
@@ -137,10 +145,10 @@ fn from_flags(flags: &Connection) -> Result<ClusterContext> {
             );
             Ok(ClusterContext { servers: flags.server.clone(), cert_dir: absolute(dir)?, ..base })
         }
-        ([], None, Some(socket)) if !has_files => {
+        ([], None, Some(socket)) if !has_cert_files => {
             Ok(ClusterContext { socket: absolute(socket)?, ..base })
         }
-        ([], None, None) if !has_files && base.namespace.is_some() => Ok(base),
+        ([], None, None) if !has_cert_files && base.namespace.is_some() => Ok(base),
         _ => {
             bail_usage!(
                 "a context needs either --server and --cert-dir, or only --socket, or only \
@@ -150,10 +158,11 @@ fn from_flags(flags: &Connection) -> Result<ClusterContext> {
     }
 }
 
+/// Prints the contexts, without their tokens.
 fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> {
     let default = ClusterContext::default();
-    let mut all = vec![(DEFAULT, &default)];
-    all.extend(config.contexts.iter().map(|(name, context)| (name.as_str(), context)));
+    let mut with_default = vec![(DEFAULT, &default)];
+    with_default.extend(config.contexts.iter().map(|(name, context)| (name.as_str(), context)));
 
     match format {
         Format::Data(encoding) => {
@@ -168,12 +177,12 @@ fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> 
             )?;
         }
         Format::Name => {
-            for (name, _) in all {
+            for (name, _) in with_default {
                 out.line(name)?;
             }
         }
         Format::Table | Format::Wide => {
-            let rows = all.into_iter().map(|(name, context)| {
+            let rows = with_default.into_iter().map(|(name, context)| {
                 let mark = if name == config.current() { "*" } else { "" };
                 let namespace = context.namespace.clone().unwrap_or_default();
                 vec![mark.into(), name.into(), endpoint(context), namespace]

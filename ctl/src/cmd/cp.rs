@@ -80,6 +80,9 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let container = args.container.as_deref();
+
+    // Both directions yield `None` after Ctrl-C. `download` handles the signal itself, because it
+    // must clean up a partial local file.
     let warnings = match (remote(&args.source, namespace)?, remote(&args.destination, namespace)?) {
         (Some((task, path)), None) => {
             let from = ContainerRef::resolve(client, &task, container).await?;
@@ -160,6 +163,8 @@ async fn download(
     let request = CopyOutRequest { task, container, path, follow_link: args.follow_link };
     let mut responses =
         client.call(async |channel| containers(channel).copy_out(request.clone()).await).await?;
+
+    // Unpacking blocks, so it runs on a thread that reads the archive from a channel.
     let (chunks, queue) = mpsc::channel::<Bytes>(QUEUED_CHUNKS);
     let archive =
         SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
@@ -207,8 +212,11 @@ async fn upload(
     client: &Client,
     out: &Printer,
 ) -> anyhow::Result<Vec<String>> {
+    // An archive from stdin has no single top-level name. The empty name makes the node unpack all
+    // of its entries into `path`.
     let name = if args.source == "-" { "" } else { top_name(&args.source) };
-    // The archive can't be sent twice, so find a scheduler that responds before reading it.
+    // The archive can't be sent twice, so the upload can't fail over. A cheap request finds a
+    // scheduler that responds, and the upload then uses its channel.
     let probe = async |channel: Channel| {
         Ok(Task::get(channel.clone(), task.clone()).await?.map(|_| channel))
     };
@@ -225,6 +233,7 @@ async fn upload(
             // If the node closed the stream, its response has the reason.
             Err(error) if !requests.is_closed() => Err(error.into()),
             _ => {
+                // This ends the request stream, which tells the node that the archive is complete.
                 drop(requests);
                 anyhow::Ok(())
             }

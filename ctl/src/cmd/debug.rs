@@ -111,10 +111,12 @@ pub(crate) async fn run(
     Ok(ExitCode::from(code))
 }
 
+/// Collects a support bundle and writes it to a file. Missing parts are only warnings, unless
+/// nothing could be collected.
 async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Printer) -> Result<()> {
-    let now = unix_ms();
-    let to = args.output.clone().unwrap_or_else(|| default_name(now).into());
-    let archive = BundleArchive::create(&to, &root_dir_name(&to)?, now / 1000)?;
+    let now_ms = unix_ms();
+    let path = args.output.clone().unwrap_or_else(|| default_name(now_ms).into());
+    let archive = BundleArchive::create(&path, &root_dir_name(&path)?, now_ms / 1000)?;
     let collected = BundleCollector::new(archive, out).collect(connection, !args.no_logs).await?;
     for missing in &collected.missing {
         out.warning(missing);
@@ -123,12 +125,12 @@ async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Printer) -
     ensure!(
         collected.files_collected > 0,
         "failed to collect any data; {} was not written",
-        to.display()
+        path.display()
     );
 
     let CollectedBundle { archive, parts, .. } = collected;
     let size = archive.finish()?;
-    out.line(format_args!("wrote {} ({}): {parts}", to.display(), bytes(size)))?;
+    out.line(format_args!("wrote {} ({}): {parts}", path.display(), bytes(size)))?;
 
     if parts.task_logs > 0 {
         out.note(

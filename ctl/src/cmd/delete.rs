@@ -93,7 +93,9 @@ pub(crate) struct Args {
     compose: ComposeArgs,
 }
 
-/// Runs `clusterctl delete`.
+/// Runs `clusterctl delete`. Objects are deleted before those that they use: workloads, then the
+/// manifests' other objects, then namespaces. A refused deletion doesn't stop the rest, but fails
+/// the exit code.
 pub(crate) async fn run(
     args: &Args,
     connection: &Connection,
@@ -107,6 +109,7 @@ pub(crate) async fn run(
     let client = connection.client()?;
     check_unambiguous(&client, &args.target, connection.namespace()).await?;
 
+    // With a selector, `first` has only a kind so far.
     if let Some(selector) = &args.selector {
         let scope = Scope::One(connection.namespace());
         let selection = first.kind.selection(&selector.to_string(), scope);
@@ -117,7 +120,7 @@ pub(crate) async fn run(
         }
     }
 
-    // A workload replaces a deleted task at once, under the same name.
+    // A workload replaces a deleted task at once, under the same name, so this is a restart.
     if first.kind == ObjectKind::Task {
         let Args { wait, dry_run, ignore_not_found, .. } = *args;
         let options = RestartOptions { wait, dry_run, ignore_not_found };
@@ -137,7 +140,7 @@ pub(crate) async fn run(
         ignore_not_found: args.ignore_not_found || project.is_some(),
     };
     let (deleted, code) = delete_objects(&client, &first, options, out).await?;
-    let mut codes = vec![code];
+    let mut exit_codes = vec![code];
 
     for (kind, name) in others {
         // In a dry run the workloads still use their secrets, so the schedulers would reject the
@@ -151,21 +154,29 @@ pub(crate) async fn run(
         }
 
         let other = ObjectSelection { kind, names: vec![name] };
-        codes.push(delete_objects(&client, &other, options, out).await?.1);
+        exit_codes.push(delete_objects(&client, &other, options, out).await?.1);
     }
 
+    // Workloads, nodes and namespaces disappear asynchronously, so they are reported only now.
     if !args.dry_run {
         report_when_deleted(&client, &deleted, args.wait, out).await?;
     }
 
     // A namespace can be deleted only once the volumes of its workloads are gone.
-    codes.push(delete_and_wait(&client, &namespaces, options, args.wait, out).await?);
+    exit_codes.push(delete_and_wait(&client, &namespaces, options, args.wait, out).await?);
+
+    // `--volumes` also covers the volumes that an earlier deletion of the project has kept.
     if let Some(project) = project.as_ref().filter(|_| args.volumes) {
-        let kept = project::kept_volumes(&client, project).await?;
-        codes.push(
-            delete_objects(&client, &kept, DeleteOptions { volumes: false, ..options }, out)
-                .await?
-                .1,
+        let kept_volumes = project::kept_volumes(&client, project).await?;
+        exit_codes.push(
+            delete_objects(
+                &client,
+                &kept_volumes,
+                DeleteOptions { volumes: false, ..options },
+                out,
+            )
+            .await?
+            .1,
         );
     }
 
@@ -173,7 +184,7 @@ pub(crate) async fn run(
         project::delete_namespace(&client, &project, out).await?;
     }
 
-    Ok(codes.into_iter().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS))
+    Ok(exit_codes.into_iter().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS))
 }
 
 fn is_secret(kind: ObjectKind) -> bool {
@@ -218,7 +229,10 @@ struct Targets {
     namespaces: ObjectSelection,
 }
 
+/// Returns what to delete: the objects of `manifests` if `-f` was given, and otherwise those on the
+/// command line. For `--selector`, returns only the kind, and the caller looks up the names.
 fn targets(args: &Args, manifests: Option<&Manifests>, namespace: &str) -> anyhow::Result<Targets> {
+    // Split the manifests' objects into the three groups. Without manifests, all are empty.
     let defined = manifests.iter().flat_map(|manifests| &manifests.all);
     let defined =
         defined.map(|manifest| Ok((manifest.kind().parse()?, manifest.name().to_owned())));

@@ -58,12 +58,13 @@ async fn describe_objects(
 ) -> anyhow::Result<()> {
     for (i, name) in names.iter().enumerate() {
         let object = object::get(client, kind, name).await?;
-        let parts = related_objects(client, &object).await?;
+        let related = related_objects(client, &object).await?;
         if i > 0 {
             out.line("")?;
         }
 
-        out.bytes(render::describe(&object, &parts, unix_ms())?.as_bytes())?;
+        out.bytes(render::describe(&object, &related, unix_ms())?.as_bytes())?;
+        // Usage and connections are best effort, and are left out if they can't be fetched.
         out.bytes(usage(client, &object).await.unwrap_or_default().as_bytes())?;
         if kind == ObjectKind::Node
             && let Ok(routed) = connections::routed_through(client, name).await

@@ -72,18 +72,21 @@ pub(crate) async fn run(
     let object = manifest_of(&connection.client()?, kind, name).await?;
     let before = yaml(&object.for_people())?;
     let path = write_temp_manifest(name, &before)?;
-    let edited = open_editor(&path).await;
+    let editor_result = open_editor(&path).await;
 
     let after = std::fs::read_to_string(&path)
         .with_context(|| format!("failed to read {}", path.display()))?;
+
+    // An unchanged or emptied file cancels the edit, and has nothing that is worth keeping.
     if after == before || after.trim().is_empty() {
         std::fs::remove_file(&path)?;
-        edited?;
+        editor_result?;
         out.line(format_args!("{}/{name} unchanged", kind.singular()))?;
         return Ok(ExitCode::SUCCESS);
     }
 
-    let applied = match edited {
+    // From here on, any failure keeps the file, so that the user's changes aren't lost.
+    let applied = match editor_result {
         Ok(()) => {
             unless_interrupted(apply::run(&ApplyOptions::for_file(&path), connection, out)).await
         }
@@ -100,13 +103,15 @@ pub(crate) async fn run(
     }
 
     let code = applied?;
+
+    // `apply` has run without waiting: the changes are stored now, even if their rollout fails.
     if !args.wait.is_enabled() || kind != ObjectKind::Workload {
         return Ok(code);
     }
 
     let client = connection.client()?;
     let goal = WaitGoal::after_apply(&client.get(name).await?);
-    // The editor's Ctrl-C handler is still installed.
+    // The Ctrl-C handler of `open_editor` stays installed, so the signal must be handled here.
     let ready = unless_interrupted(wait_until_ready(&client, vec![goal], out)).await?;
     Ok(ready.map_or(ExitCode::from(EXIT_INTERRUPTED), |()| code))
 }

@@ -193,8 +193,8 @@ pub(crate) async fn run(
         }
         Command::Delete { references, dry_run } => {
             let images = ObjectSelection { kind: ObjectKind::Image, names: references.clone() };
-            let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
-            return Ok(deletion::delete_objects(client, &images, how, out).await?.1);
+            let options = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
+            return Ok(deletion::delete_objects(client, &images, options, out).await?.1);
         }
     }
 

@@ -124,6 +124,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
     Ok(ExitCode::SUCCESS)
 }
 
+/// Has the cluster create or update the ingress, and prints where it is reachable. With `--print`,
+/// only prints its manifests.
 async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result<()> {
     let settings = args.request()?;
     let start =
@@ -134,6 +136,8 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
 
     let follow =
         async |responses: Responses, out: &mut Printer| responses.results(client, out).await;
+
+    // The ingress's workload is applied last, after its namespace, secret and config.
     let Some(Applied::Workload(wire::PutWorkloadResponse { workload: Some(workload), .. })) =
         request::call(client, start, out, follow).await?.pop()
     else {
@@ -154,6 +158,7 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
         Some(address) => out.line(format_args!(
             "ingress enabled on {address}; point your hosts' DNS records at it"
         ))?,
+        // Without the wait, the task may just not have its floating IP yet, so no ports are named.
         None if args.wait.is_enabled() => out.line(format_args!(
             "ingress enabled on ports {} of every node",
             published_ports(&workload).join(" and ")
@@ -188,6 +193,7 @@ fn published_ports(workload: &wire::Workload) -> Vec<String> {
     ports.filter_map(|port| port.publish).map(|port| port.to_string()).collect()
 }
 
+/// Deletes the ingress's workload if it exists, and waits until it is gone. Its volume is kept.
 async fn disable(client: &Client, out: &mut Printer) -> Result<()> {
     if client.find::<wire::Workload>(WORKLOAD).await?.is_some() {
         let request = wire::DeleteWorkloadRequest {
@@ -210,6 +216,7 @@ async fn disable(client: &Client, out: &mut Printer) -> Result<()> {
         .line(format_args!("ingress disabled; its certificates stay in volume {}/data", task()))?)
 }
 
+/// Prints the root certificate of the ingress's internal CA, by running `cat` in its container.
 async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     let start = wire::ExecStart {
         task: task(),

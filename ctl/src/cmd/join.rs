@@ -43,6 +43,7 @@ pub(crate) struct Args {
     misplaced: Option<String>,
 }
 
+/// Runs `clusterctl join`.
 pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> {
     if args.misplaced.is_some() {
         bail_usage!(
@@ -57,9 +58,11 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
 
     let setup =
         Setup::new(&machine, &args.settings, token.schedulers().first().map(String::as_str))?;
-    let starting =
+    let certificate_time_ms =
         step(out, format!("joining cluster {}", token.cluster_id()), setup.join(&token)).await?;
-    if let Some(time_ms) = starting.filter(|_| !args.no_wait) {
+
+    // `join` returns `None` if the agent was already running, so there is nothing to wait for.
+    if let Some(time_ms) = certificate_time_ms.filter(|_| !args.no_wait) {
         step(out, "waiting for the agent to connect".into(), setup.wait_for_agent(time_ms)).await?;
     }
 

@@ -30,6 +30,7 @@ pub(crate) struct Args {
     yes: bool,
 }
 
+/// Runs `clusterctl leave`. Without `--yes`, only prints what it would do, and fails.
 pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let machine = Machine::this().await?;
     let roles = [
@@ -37,17 +38,21 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
         (Role::Scheduler, "the scheduler", "backups"),
     ];
 
-    for (role, what, contents) in
+    for (role, services, notable_data) in
         roles.into_iter().filter(|(role, ..)| args.only.is_none_or(|only| only == *role))
     {
-        let files =
-            format!("its keys, and its data in {}, including {contents}", machine.data_dir(role));
+        let files = format!(
+            "its keys, and its data in {}, including {notable_data}",
+            machine.data_dir(role)
+        );
         match (args.yes, args.keep_data) {
-            (false, true) => out.line(format_args!("would stop {what}"))?,
-            (false, false) => out.line(format_args!("would stop {what}, and delete {files}"))?,
-            (true, true) => step(out, format!("stopping {what}"), machine.stop(role)).await?,
+            (false, true) => out.line(format_args!("would stop {services}"))?,
+            (false, false) => {
+                out.line(format_args!("would stop {services}, and delete {files}"))?
+            }
+            (true, true) => step(out, format!("stopping {services}"), machine.stop(role)).await?,
             (true, false) => {
-                step(out, format!("stopping {what}, and deleting {files}"), machine.erase(role))
+                step(out, format!("stopping {services}, and deleting {files}"), machine.erase(role))
                     .await?
             }
         }

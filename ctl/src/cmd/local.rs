@@ -263,6 +263,7 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Creates, restarts or grows the local cluster in `dir`, and waits until it is ready.
 async fn bring_up(
     dir: &Path,
     options: &UpOptions,
@@ -299,7 +300,10 @@ async fn bring_up(
     let took = start.elapsed().as_secs_f64();
     out.note(format_args!("{schedulers} and {nodes} ready in {} ({took:.1}s)", dir.display()));
 
-    if crate::context::resolve(Connection::default()).is_ok_and(|next| next.local_dir().is_none()) {
+    // Without flags, the user's next command would go to this connection's cluster.
+    if crate::context::resolve(Connection::default())
+        .is_ok_and(|connection| connection.local_dir().is_none())
+    {
         out.warning(
             "clusterctl is set to use another cluster; run `clusterctl context use default`, and \
              unset DRAY_SERVER",

@@ -63,6 +63,7 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
+    // In `docker logs`, `-n 20` means the last 20 lines.
     if namespace.parse::<u64>().is_ok() {
         out.note(format_args!(
             "-n selects a namespace; for the last lines, use --tail {namespace}"
@@ -75,6 +76,8 @@ pub(crate) async fn run(
         None => tasks_by_selector(client, selector, args.scope.or(namespace)).await?,
     };
 
+    // Lines are prefixed with their task's name, unless the user has named a single task. A
+    // selector always gets the prefixes, even if it matches only one.
     if let ([task], Some(_)) = (&tasks[..], &args.task) {
         logs::print(task, &args.options, client, out).await?;
         return Ok(ExitCode::SUCCESS);

@@ -245,6 +245,7 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
+    // The target is empty if the scheduler is to choose it.
     let target = &args.to;
     let tasks = tasks(args, target, client, namespace).await?;
     if tasks.is_empty() {
@@ -259,23 +260,25 @@ pub(crate) async fn run(
     let started = start::start_migrations(args, &tasks, target, client).await?;
     started.warn(out);
     let all_started = started.refused.is_empty();
-    let ended = follow_or_show(args, started.migrations, client, out).await?;
-    Ok(if all_started { ended } else { ExitCode::FAILURE })
+    let exit_code = follow_or_show(args, started.migrations, client, out).await?;
+    Ok(if all_started { exit_code } else { ExitCode::FAILURE })
 }
 
+/// Prints the migrations that have started, and by default follows them until they finish.
+/// Machine-readable output is printed only once, so it then shows the finished migrations.
 async fn follow_or_show(
     args: &Args,
     migrations: Vec<Migration>,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let quiet = !args.output.is_human_readable();
+    let is_machine_readable = !args.output.is_human_readable();
     let follows = args.wait.is_enabled() && !migrations.is_empty();
-    if quiet && !follows {
+    if is_machine_readable && !follows {
         return show(args, migrations, out);
     }
 
-    if !quiet {
+    if !is_machine_readable {
         for migration in &migrations {
             let started = if args.wait.is_enabled() { "" } else { " started" };
             out.line(format_args!(

@@ -88,6 +88,7 @@ enum Command {
     },
 }
 
+/// Runs a `clusterctl node` subcommand.
 pub(crate) async fn run(
     args: &Args,
     connection: &Connection,
@@ -106,6 +107,8 @@ pub(crate) async fn run(
             return resumable(async |out| remove::run(args, connection, out).await, out).await;
         }
         Command::Approve { node: name, claims, yes } => {
+            // Without `--claims` or `--yes`, the command only shows what the node claims. The node
+            // may be compromised, so that text is escaped.
             let claims = claims.clone().unwrap_or_default();
             let validate_only = claims.is_empty() && !yes;
             let request = ApproveNodeRequest { name: name.clone(), claims, validate_only };

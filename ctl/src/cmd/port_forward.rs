@@ -73,23 +73,24 @@ pub(crate) async fn run(
     client: Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let to = TaskOrWorkload::parse(&args.target)?.name().to_owned();
+    let target = TaskOrWorkload::parse(&args.target)?.name().to_owned();
     let client = Rc::new(client);
-    check_target_exists(&client, &to).await?;
+    check_target_exists(&client, &target).await?;
 
     let connections = LocalSet::new();
     let address = args.address;
     for &PortMapping { local, remote } in &args.ports {
         let listener = TcpListener::bind((address, local)).await.with_context(|| {
+            // Flipping the lowest bit suggests an adjacent port, and can't overflow.
             let neighbor = local ^ 1;
             format!(
                 "failed to listen on port {local} of {address}; try another local port, such as \
                  {neighbor}:{remote}"
             )
         })?;
-        out.line(format!("Forwarding from {address}:{local} -> {to}:{remote}"))?;
+        out.line(format!("Forwarding from {address}:{local} -> {target}:{remote}"))?;
 
-        connections.spawn_local(serve(listener, client.clone(), to.clone(), remote));
+        connections.spawn_local(serve(listener, client.clone(), target.clone(), remote));
     }
 
     // Exiting the process closes all connections.

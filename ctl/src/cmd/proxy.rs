@@ -70,6 +70,8 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Serves one SOCKS connection: reads its destination, and relays it through a tunnel to the
+/// cluster.
 async fn serve(client: &Client, namespace: &str, stream: TcpStream) -> anyhow::Result<()> {
     let (proto, command, target) =
         Socks5ServerProtocol::accept_no_auth(stream).await?.read_command().await?;
@@ -78,6 +80,8 @@ async fn serve(client: &Client, namespace: &str, stream: TcpStream) -> anyhow::R
         bail!("unsupported SOCKS command: only TCP CONNECT is supported");
     }
 
+    // Names are resolved in `namespace`. An IP address that a client sends as a domain name must
+    // stay as it is.
     let (name, port) = match target {
         TargetAddr::Domain(name, port) if name.parse::<IpAddr>().is_ok() => (name, port),
         TargetAddr::Domain(name, port) => (qualify(name.trim_end_matches('.'), namespace), port),
@@ -86,6 +90,7 @@ async fn serve(client: &Client, namespace: &str, stream: TcpStream) -> anyhow::R
 
     match Tunnel::open(client, &name, port).await {
         Ok(tunnel) => {
+            // The reply must name the proxy's outgoing address. A tunnel has none, so it is zero.
             let stream = proto.reply_success(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))).await?;
             tunnel.relay(stream).await;
             Ok(())

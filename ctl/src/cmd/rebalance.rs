@@ -95,15 +95,17 @@ pub(crate) async fn run(
         plan.migrations.iter().filter_map(|planned| planned.migration.clone()).collect();
     let mut code = ExitCode::SUCCESS;
     if args.wait.is_enabled() && !args.dry_run && !started.is_empty() {
-        let Some(ended) = wait::migration::wait_until_finished(&started, client, out).await? else {
+        let Some(finished) = wait::migration::wait_until_finished(&started, client, out).await?
+        else {
             return Ok(ExitCode::from(EXIT_INTERRUPTED));
         };
         if args.output.is_human_readable() {
-            wait::migration::print_summaries(client, &ended, args.output, out).await?;
+            wait::migration::print_summaries(client, &finished, args.output, out).await?;
         }
 
-        code = wait::migration::exit_code(&ended);
-        for (planned, migration) in plan.migrations.iter_mut().zip(ended) {
+        code = wait::migration::exit_code(&finished);
+        // Machine-readable output prints the plan, which should show how the migrations ended.
+        for (planned, migration) in plan.migrations.iter_mut().zip(finished) {
             planned.migration = Some(migration);
         }
     }
@@ -111,23 +113,24 @@ pub(crate) async fn run(
     match args.output {
         Format::Table | Format::Wide => {}
         Format::Data(encoding) => out.data(encoding, &encoding.adapt(Json::of(&plan)))?,
-        Format::Name => {
-            started.iter().try_for_each(|m| out.line(format_args!("migration/{}", m.name())))?
-        }
+        Format::Name => started
+            .iter()
+            .try_for_each(|migration| out.line(format_args!("migration/{}", migration.name())))?,
     }
 
     Ok(code)
 }
 
+/// Prints the planned and the blocked migrations, and each node's load before and after them.
 fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<()> {
     let rows = plan.migrations.iter().filter_map(|planned| {
-        let m = planned.migration.as_ref()?;
-        let name = if args.dry_run { String::new() } else { format!(" ({})", m.name()) };
+        let migration = planned.migration.as_ref()?;
+        let name = if args.dry_run { String::new() } else { format!(" ({})", migration.name()) };
         let freeze = format!("frozen for about {} ms", planned.expected_freeze.ms());
         Some([
-            m.task.clone(),
-            format!("{} to {}{name}, {freeze}", m.source, m.target),
-            m.reason.clone(),
+            migration.task.clone(),
+            format!("{} to {}{name}, {freeze}", migration.source, migration.target),
+            migration.reason.clone(),
         ])
     });
     if let Some(table) = table::plan(rows, &plan.blocked) {

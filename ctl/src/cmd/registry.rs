@@ -153,6 +153,8 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Stores a registry's credentials and settings in the cluster. Without a username, only changes
+/// the settings.
 async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let host = registry_name(&args.host);
     let (username, password) = match &args.username {
@@ -160,7 +162,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
         None if args.from_docker => docker::credentials(&host)?,
         None => Default::default(),
     };
-    let done = if username.is_empty() { "configured" } else { "logged in" };
+    let outcome = if username.is_empty() { "configured" } else { "logged in" };
 
     let settings = RegistrySettings {
         host: host.clone(),
@@ -195,7 +197,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
         ));
     }
 
-    Ok(out.line(format_args!("registry/{host} {done}"))?)
+    Ok(out.line(format_args!("registry/{host} {outcome}"))?)
 }
 
 fn password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {

@@ -53,16 +53,16 @@ pub(crate) async fn run(
         return restart_tasks(client, &tasks, options, out).await;
     }
 
-    let mut wanted = Vec::new();
+    let mut goals = Vec::new();
     for name in &workloads(&args.target, namespace, "restarted")? {
         let restarted = send(client, &client.get(name).await?, args.dry_run).await?;
-        wanted.push(WaitGoal::for_workload(&restarted));
+        goals.push(WaitGoal::for_workload(&restarted));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} restarting{dry}"))?;
     }
 
     if args.wait.is_enabled() && !args.dry_run {
-        wait_until_ready(client, wanted, out).await?;
+        wait_until_ready(client, goals, out).await?;
     }
 
     Ok(ExitCode::SUCCESS)

@@ -126,9 +126,11 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Rolls a workload back, which creates a new revision as a copy of an earlier one.
 async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let request = UndoWorkloadRequest {
         name: args.workload.clone(),
+        // With 0, the scheduler chooses the latest different revision that hasn't failed.
         revision: args.to.unwrap_or_default(),
         etag: String::new(),
         request_id: request_id(),
@@ -138,12 +140,12 @@ async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Re
         async |channel| WorkloadServiceClient::new(channel).undo_workload(request.clone()).await;
     let undone: Workload = client.call(undo).await?;
     let status = workload_status(&undone);
-    let like = status.revisions.last().map_or(0, |revision| revision.copy_of);
+    let copied_revision = status.revisions.last().map_or(0, |revision| revision.copy_of);
 
     let name = undone.name();
     let dry = dry_suffix(args.dry_run);
     out.line(format_args!(
-        "workload/{name} rolling back to revision {like} (new revision {}){dry}",
+        "workload/{name} rolling back to revision {copied_revision} (new revision {}){dry}",
         status.revision
     ))?;
 
@@ -177,6 +179,8 @@ async fn set_paused(
     Ok(())
 }
 
+/// Prints a workload's revisions, followed by the last log lines of those that failed. For a job,
+/// prints its runs instead.
 fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     let now_ms = unix_ms();
     if is_job(workload) {
@@ -191,11 +195,11 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     let rows = revisions.iter().map(|revision| history_row(status, revision, now_ms));
     out.table(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows)?;
 
-    for known in revisions {
+    for revision in revisions {
         if let Some(failure) =
-            known.failure.as_ref().filter(|failure| !failure.last_logs.is_empty())
+            revision.failure.as_ref().filter(|failure| !failure.last_logs.is_empty())
         {
-            out.line(format_args!("\nrevision {}: {}", known.number, describe(failure)))?;
+            out.line(format_args!("\nrevision {}: {}", revision.number, describe(failure)))?;
         }
     }
 

@@ -168,6 +168,7 @@ impl Args {
             );
         }
 
+        // `--command` is a flag of `kubectl run`, which would be taken for the command itself here.
         if self.image.is_some() && self.command.first().is_some_and(|word| word == "--command") {
             bail_usage!("instead of --command, use --entrypoint COMMAND");
         }
@@ -218,12 +219,15 @@ pub(crate) async fn run(
         return Ok(ExitCode::SUCCESS);
     }
 
-    let ended = unless_interrupted(attach(args, &name, client, out)).await;
-    if !matches!(&ended, Ok(Some(_))) || args.rm || args.is_interactive() {
+    let attached = unless_interrupted(attach(args, &name, client, out)).await;
+
+    // The workload is deleted after an error or Ctrl-C, and with `--rm`. An interactive one is
+    // deleted too, because its container would sleep forever.
+    if !matches!(&attached, Ok(Some(_))) || args.rm || args.is_interactive() {
         remove(client, &name, out).await;
     }
 
-    Ok(ended?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
+    Ok(attached?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
 }
 
 /// Pulls the image and creates the job. The inner error is the reason why the cluster refused the
@@ -240,6 +244,7 @@ async fn create(
             if error.downcast_ref().and_then(CallError::code)
                 == Some(tonic::Code::InvalidArgument) =>
         {
+            // The error names a field of the request's only document, which the user never saw.
             return Ok(Err(error.to_string().replace("documents[0].", "")));
         }
         results => results?,
@@ -268,9 +273,9 @@ async fn attach(
     }
 
     if args.is_interactive() {
-        let shell = || vec!["sh".to_owned()];
+        let default_shell = || vec!["sh".to_owned()];
         let argv: Vec<String> = args.entrypoint.iter().chain(&args.command).cloned().collect();
-        let command = if argv.is_empty() { shell() } else { argv };
+        let command = if argv.is_empty() { default_shell() } else { argv };
         let start = wire::ExecStart {
             task,
             command,
@@ -281,6 +286,8 @@ async fn attach(
         return exec::run(start, client, out).await;
     }
 
+    // Follow the logs until they end. The task may be deleted by then, so a watch records its exit
+    // status meanwhile.
     let follow = LogOptions::following();
     let mut last_exit = None;
     // Cancel-safe: the watch stores each exit status as soon as it sees it.
@@ -290,6 +297,7 @@ async fn attach(
     };
 
     let code = match client.find::<Task>(&task).await? {
+        // A checkpoint has stopped the task, which is no failure.
         Some(ended) if !ended.suspended_by.is_empty() => Some(0),
         ended => ended.and_then(|ended| ended.last_exit).or(last_exit).map(|exit| exit.code),
     };
@@ -343,6 +351,7 @@ async fn remove(client: &Client, name: &str, out: &mut Printer) {
     }
 }
 
+/// Translates the flags into the spec of a workload with one container.
 fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
     let limits = wire::Quantities {
         cpu: args.cpus.map(|cpu| cpu.to_string()).unwrap_or_default(),
@@ -350,19 +359,21 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         pids: None,
     };
 
-    let idle = args.is_interactive();
+    // With `-i` or `-t` and without `-d`, the user's command runs through `exec` instead, which
+    // also gets stdin and the TTY.
+    let only_sleeps = args.is_interactive();
     let mut container = wire::Container {
         name: "main".into(),
         image: args.image().into(),
         image_pull_policy: args.pull.into(),
         stdin: args.stdin && args.detach,
         tty: args.tty && args.detach,
-        command: if idle {
+        command: if only_sleeps {
             IDLE_COMMAND.map(String::from).to_vec()
         } else {
             args.entrypoint.iter().cloned().collect()
         },
-        args: if idle { Vec::new() } else { args.command.clone() },
+        args: if only_sleeps { Vec::new() } else { args.command.clone() },
         env: docker::environment(&args.env_file, &args.env)?,
         working_dir: args.workdir.clone().unwrap_or_default(),
         user: args.user.clone().unwrap_or_default(),
@@ -382,7 +393,7 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         containers: vec![container],
         restart: Some(args.restart),
         // PID 1 ignores signals for which it has no handler, so `sleep` needs SIGKILL.
-        stop_signal: if idle { "KILL".into() } else { String::new() },
+        stop_signal: if only_sleeps { "KILL".into() } else { String::new() },
         ..Default::default()
     };
 
@@ -391,7 +402,8 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         return Ok(wire::WorkloadSpec { r#type, template: Some(template), ..Default::default() });
     }
 
-    // An attached client deletes the job itself, after it has read the exit code.
+    // With `--rm -d`, the cluster deletes the job as soon as it finishes. An attached client
+    // deletes the job itself, after it has read the exit code.
     let ttl = if args.rm && args.detach { Duration::ZERO } else { FINISHED_JOB_TTL };
     Ok(wire::WorkloadSpec {
         r#type: WorkloadType::Job.into(),

@@ -44,7 +44,7 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let mut wanted = Vec::new();
+    let mut goals = Vec::new();
     for name in &workloads(&args.target, namespace, "scaled")? {
         let request = ScaleWorkloadRequest {
             name: name.clone(),
@@ -57,7 +57,7 @@ pub(crate) async fn run(
             WorkloadServiceClient::new(channel).scale_workload(request.clone()).await
         };
         let scaled = client.call(scale).await?;
-        wanted.extend(scaled.workload.as_ref().map(WaitGoal::replica_count));
+        goals.extend(scaled.workload.as_ref().map(WaitGoal::replica_count));
 
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} scaled to {}{dry}", args.replicas))?;
@@ -67,7 +67,7 @@ pub(crate) async fn run(
     }
 
     if args.wait.is_enabled() && !args.dry_run {
-        wait_until_ready(client, wanted, out).await?;
+        wait_until_ready(client, goals, out).await?;
     }
 
     Ok(ExitCode::SUCCESS)

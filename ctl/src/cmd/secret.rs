@@ -129,13 +129,15 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let listed = object::ObjectKind::of_secret(kind);
+    let object_kind = object::ObjectKind::of_secret(kind);
+
+    // `create` and `set` differ only in their mode, and continue below. The others return here.
     let (args, mode) = match &args.command {
         Command::Create(put) => (put, PutMode::Create),
         Command::Set { put, replace: true } => (put, PutMode::Replace),
         Command::Set { put, replace: false } => (put, PutMode::Merge),
         Command::List { output, scope } => {
-            return listing::print_all(client, listed, scope.or(namespace), *output, out)
+            return listing::print_all(client, object_kind, scope.or(namespace), *output, out)
                 .await
                 .map(|()| ExitCode::SUCCESS);
         }
@@ -143,7 +145,7 @@ pub(crate) async fn run(
             return show(SecretRef::new(kind, reference), client, out).await;
         }
         Command::Delete { names } => {
-            let target = ObjectSelection { kind: listed, names: names.clone() };
+            let target = ObjectSelection { kind: object_kind, names: names.clone() };
             return Ok(deletion::delete_objects(client, &target, DeleteOptions::default(), out)
                 .await?
                 .1);

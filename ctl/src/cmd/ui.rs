@@ -70,34 +70,41 @@ pub(crate) async fn run(
     }
 
     let client = connection.client()?;
+
+    // Fail before printing a link if the console isn't installed, or the cluster refuses the user.
     dray_rest::console::dir().map_err(|message| anyhow!(message))?;
     let identify =
         async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
     let user = client.call(identify).await?.user;
+
+    // With port 0, the kernel chooses a free one.
     let port = args.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.with_context(|| format!("failed to listen on port {port}"))?;
     let address = listener.local_addr()?;
 
-    let (tokens, token) = watch::channel(new_token());
+    let (token_sender, token_receiver) = watch::channel(new_token());
     // Whatever has used a fixed port before, such as a forwarded task, may have left a service
-    // worker on its origin.
+    // worker on that origin, which could steal the token. A random host name is a new origin.
     let host = match args.port {
         Some(_) => format!("{:.12}.localhost:{}", new_token(), address.port()),
         None => address.to_string(),
     };
-    let link = || format!("http://{host}/ui/#token={}", *tokens.borrow());
+    let link = || format!("http://{host}/ui/#token={}", *token_sender.borrow());
     let mut terminated = signal(SignalKind::terminate())?;
     out.line(link())?;
     out.note(format_args!("This link opens the console as user {user}. Press Ctrl-C to stop"));
 
-    let _page = if args.no_browser { None } else { open_browser(&link()) };
-    tokio::spawn(axum::serve(listener, router(client, token)).into_future());
+    // The browser opens a temporary file, which is deleted when this variable is dropped.
+    let _redirect_file = if args.no_browser { None } else { open_browser(&link()) };
+    tokio::spawn(axum::serve(listener, router(client, token_receiver)).into_future());
+
+    // Replace the token whenever it expires, until the command is stopped.
     loop {
         tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
             _ = terminated.recv() => return Ok(ExitCode::SUCCESS),
-            () = tokio::time::sleep(args.ttl) => tokens.send_replace(new_token()),
+            () = tokio::time::sleep(args.ttl) => token_sender.send_replace(new_token()),
         };
         out.note("The link has expired. Paste this one into the console:");
         out.line(link())?;

@@ -142,6 +142,8 @@ impl PutArgs {
     }
 }
 
+/// Creates a user with a first token, and prints a context for that user. Only the context goes to
+/// stdout, so that it can be redirected to a file.
 async fn add(
     args: &PutArgs,
     token: &TokenFlags,
@@ -151,8 +153,8 @@ async fn add(
     args.check_scope(connection)?;
     let name = &args.name;
     let client = &connection.client()?;
-    let another = format!("`clusterctl token create {name} -o context` prints a context");
-    ensure!(client.find::<User>(name).await?.is_none(), "user/{name} already exists; {another}");
+    let token_hint = format!("`clusterctl token create {name} -o context` prints a context");
+    ensure!(client.find::<User>(name).await?.is_none(), "user/{name} already exists; {token_hint}");
     put(args, User::named(name), client).await?;
     out.note(format_args!("user/{name} created{}", dry_suffix(args.dry_run)));
 
@@ -164,7 +166,7 @@ async fn add(
         context_of(name, token.create(name, client, out).await?, client, &connection.server).await
     }
     .await;
-    out.yaml(&context.with_context(|| format!("user/{name} has no token yet; {another}"))?)
+    out.yaml(&context.with_context(|| format!("user/{name} has no token yet; {token_hint}"))?)
 }
 
 /// Writes `user` with what the flags set.

@@ -55,6 +55,7 @@ enum Condition {
 
 /// Runs `clusterctl wait`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Result<ExitCode> {
+    // Fetch each task's initial state, against which the condition is judged.
     let mut tasks = Vec::new();
     for name in &args.tasks {
         if args.condition != Condition::Delete {
@@ -62,29 +63,30 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
             continue;
         }
 
-        // What doesn't exist has been deleted.
+        // A task that doesn't exist counts as deleted already, so it is no error.
         match TaskOrWorkload::parse(name)? {
             TaskOrWorkload::Task(name) => tasks.extend(client.find::<Task>(&name).await?),
             TaskOrWorkload::Workload(name) => tasks.extend(tasks_of(client, &name).await?),
         }
     }
 
-    let judge = |first: &Task, now: Option<&Task>| outcome(args.condition, first, now);
+    let judge = |initial: &Task, current: Option<&Task>| outcome(args.condition, initial, current);
 
-    let codes = with_timeout(client, "waiting for the condition", out, async |out| {
+    let exit_codes = with_timeout(client, "waiting for the condition", out, async |out| {
         wait_for_tasks(client, &tasks, judge, out).await
     })
     .await?;
     match args.output {
         ReportFormat::Table => {
-            for code in codes.iter().flatten() {
+            // Only `--for exit` yields exit codes, so the other conditions print nothing.
+            for code in exit_codes.iter().flatten() {
                 out.line(code)?;
             }
         }
         ReportFormat::Json => {
             let items = tasks
                 .iter()
-                .zip(codes)
+                .zip(exit_codes)
                 .map(|(task, code)| json!({ "task": task.name(), "exitCode": code }));
             out.json(&json!({ "items": items.collect::<Vec<_>>() }))?;
         }

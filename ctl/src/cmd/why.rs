@@ -55,6 +55,8 @@ pub(crate) async fn run(
                 Subject::Node(names.concat())
             }
             ObjectSelection { kind: ObjectKind::Task, names } if names.len() == 1 => {
+                // A bare name is parsed as a task's, but means the node if one has that name. With
+                // an explicit kind, as in `task web-0` or `task/web-0`, `word` has a slash.
                 let word = args.subject.join("/");
                 let is_node = !word.contains('/')
                     && object::get(client, ObjectKind::Node, &word).await.is_ok();
@@ -78,8 +80,11 @@ pub(crate) async fn run(
 
     match args.output {
         ReportFormat::Table => {
-            let lines: Vec<_> =
-                explained.items.iter().map(|one| (one.topic.as_str(), one.text.clone())).collect();
+            let lines: Vec<_> = explained
+                .items
+                .iter()
+                .map(|item| (item.topic.as_str(), item.text.clone()))
+                .collect();
             out.bytes(describe::fields(&lines).as_bytes())?;
         }
         ReportFormat::Json => out.json(&Json::of(&explained))?,

@@ -56,13 +56,15 @@ pub(crate) async fn build(
 
     // Track the image by ID: its name may resolve to a different image, for example during
     // concurrent builds.
-    let id = AnonymousFile::new()?;
+    let id_file = AnonymousFile::new()?;
     let mut buildah = Command::new("buildah");
     // The OCI format would drop HEALTHCHECK and SHELL.
     buildah.args(["build", "--format", "docker", "--tag", &build.name]);
-    buildah.arg("--file").arg(dockerfile).arg("--iidfile").arg(id.path());
+    buildah.arg("--file").arg(dockerfile).arg("--iidfile").arg(id_file.path());
     buildah.args(build.args.iter().map(|arg| format!("--build-arg={arg}")));
     buildah.args(build.target.iter().map(|target| format!("--target={target}")));
+
+    // A base image that the cluster has comes from its exported archive, and not from a registry.
     buildah.args(bases.iter().map(|BaseImage { name, archive, .. }| {
         format!(
             "--build-context={name}=container-image://docker-archive:{}",
@@ -83,8 +85,8 @@ pub(crate) async fn build(
     )?;
     ensure!(status.success(), "failed to build image {}; see the buildah output above", build.name);
 
-    let id =
-        std::fs::read_to_string(id.path()).context("failed to read the ID of the built image")?;
+    let id = std::fs::read_to_string(id_file.path())
+        .context("failed to read the ID of the built image")?;
     let archive = save_with_buildah(id.trim().trim_start_matches("sha256:")).await?;
     send(client, &archive, &build.name, out).await
 }

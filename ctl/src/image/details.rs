@@ -67,8 +67,8 @@ impl ImageDetails {
 
     pub(crate) fn describe(&self) -> String {
         let image = &self.image;
-        let all = &self.configuration;
-        let config = &self.configuration["config"];
+        let configuration = &self.configuration;
+        let run_config = &self.configuration["config"];
 
         fields(&[
             ("Reference", image.name().into()),
@@ -76,17 +76,20 @@ impl ImageDetails {
             ("Size", bytes(image.size_bytes)),
             ("Layers", items(&self.manifest["layers"]).len().to_string()),
             ("Nodes", image.nodes.join(", ")),
-            ("Platform", format!("{}/{}", text(&all["os"]), text(&all["architecture"]))),
-            ("Created", text(&all["created"])),
-            ("Entrypoint", text(&config["Entrypoint"])),
-            ("Command", text(&config["Cmd"])),
-            ("User", text(&config["User"])),
-            ("Working dir", text(&config["WorkingDir"])),
-            ("Environment", text(&config["Env"])),
-            ("Ports", keys(&config["ExposedPorts"])),
-            ("Volumes", keys(&config["Volumes"])),
-            ("Healthcheck", text(&config["Healthcheck"]["Test"])),
-            ("Labels", text(&config["Labels"])),
+            (
+                "Platform",
+                format!("{}/{}", text(&configuration["os"]), text(&configuration["architecture"])),
+            ),
+            ("Created", text(&configuration["created"])),
+            ("Entrypoint", text(&run_config["Entrypoint"])),
+            ("Command", text(&run_config["Cmd"])),
+            ("User", text(&run_config["User"])),
+            ("Working dir", text(&run_config["WorkingDir"])),
+            ("Environment", text(&run_config["Env"])),
+            ("Ports", keys(&run_config["ExposedPorts"])),
+            ("Volumes", keys(&run_config["Volumes"])),
+            ("Healthcheck", text(&run_config["Healthcheck"]["Test"])),
+            ("Labels", text(&run_config["Labels"])),
         ])
     }
 }

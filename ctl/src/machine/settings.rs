@@ -59,7 +59,8 @@ impl Settings {
         name.chain(address).chain(node).chain(scheduler).collect()
     }
 
-    /// Returns `node-agent.toml`. The address replaces an existing one only if a flag has set it.
+    /// Returns `node-agent.toml`, based on the existing file `old`, if any. `address` replaces an
+    /// existing one only if `--address` was given.
     pub(super) fn node(
         &self,
         old: Option<&Table>,
@@ -83,8 +84,8 @@ impl Settings {
             listen_on(&mut table, address, AGENT_PORT);
         }
 
-        for one in self.node_setting.iter() {
-            merge(&mut table, &one.table);
+        for setting in self.node_setting.iter() {
+            merge(&mut table, &setting.table);
         }
 
         Ok(table)

@@ -52,7 +52,9 @@ pub(crate) struct Setup<'a> {
 }
 
 impl<'a> Setup<'a> {
-    /// `scheduler` is the address of one, if the cluster exists.
+    /// Chooses this machine's node name and address, and locks its configuration. Flags come first,
+    /// then the existing configuration, then detection. `scheduler` is the address of any
+    /// scheduler, if the cluster exists.
     pub(crate) fn new(
         machine: &'a Machine,
         settings: &'a Settings,
@@ -64,17 +66,18 @@ impl<'a> Setup<'a> {
             (None, None) => host_name()?,
         };
 
-        let configured = machine
+        let configured_address = machine
             .node
             .iter()
             .chain(&machine.scheduler)
             .find_map(|config| ipv4(advertised(config)?));
 
-        let address = match settings.address.or(configured) {
+        let address = match settings.address.or(configured_address) {
             Some(address) => address,
             None => source_address(scheduler.unwrap_or(OUTSIDE))?,
         };
 
+        // Binding succeeds only if the address belongs to this machine.
         TcpListener::bind((address, 0)).with_context(|| {
             format!(
                 "this machine has no address {address}; use --address, or `clusterctl leave` if \
@@ -102,10 +105,14 @@ impl<'a> Setup<'a> {
         self.check(&AGENT, self.machine.node.as_ref(), &config).await
     }
 
-    /// Joins as a node, and as a scheduler if the token says so. Returns the time of the node's
-    /// certificate if the agent has yet to connect.
+    /// Joins as a node, and as a scheduler if the token says so. If this has started the agent,
+    /// returns the time of the node's certificate, for `wait_for_agent`. Returns `None` if the
+    /// agent was already running with this configuration.
     pub(crate) async fn join(&self, token: &JoinToken) -> Result<Option<u64>> {
         self.check_node().await?;
+
+        // Have the cluster sign this machine's key. If that key was revoked, try again with a new
+        // one.
         let files = CertificateFiles::in_dir(AGENT_CERTIFICATE_DIR.as_ref());
         let mut key = PrivateKey::ensure(&files.key)?;
         let mut joined = self.call(token, &key, None).await;
@@ -113,7 +120,7 @@ impl<'a> Setup<'a> {
             joined.as_ref().is_err_and(|error| has_reason(error, Reason::NodeNotApproved));
 
         if is_revoked {
-            // The agent must not save its old key again.
+            // A running agent could save its old key again.
             self.systemctl("stop", &AGENT).await?;
             fs::remove_file(&files.key)
                 .with_context(|| format!("failed to remove {}", files.key.display()))?;
@@ -121,6 +128,7 @@ impl<'a> Setup<'a> {
             joined = self.call(token, &key, None).await;
         }
 
+        // Save the credentials. `renew` adds the cluster's time and its revoked keys to them.
         let joined = joined?;
         let JoinResponse { schedulers, labels, scheduler, encrypted, common_settings, .. } = joined;
         let renewal = joined.credentials.context("the cluster sent no certificate")?;
@@ -129,6 +137,7 @@ impl<'a> Setup<'a> {
         credentials.save(&files)?;
         write(&files.key.with_file_name(CLUSTER_ID_FILE), token.cluster_id())?;
 
+        // The cluster's settings are only defaults: the machine's own take precedence.
         let mut config = self.node_config(&schedulers)?;
         if self.machine.node.is_none() {
             config = super::settings::inherit(&common_settings, &config)?;
@@ -145,14 +154,16 @@ impl<'a> Setup<'a> {
             .context("this cluster encrypts its overlay; boot another kernel, and join again")?;
 
         let is_starting = self.start(&AGENT, self.machine.node.as_ref(), &config).await?;
-        if let Some(new) = scheduler {
-            let base = format!("id = {}\n{}", new.id, new.settings).parse()?;
-            let cluster_key = ClusterKey::parse(&new.cluster_key)?;
+        if let Some(new_scheduler) = scheduler {
+            let base = format!("id = {}\n{}", new_scheduler.id, new_scheduler.settings).parse()?;
+            let cluster_key = ClusterKey::parse(&new_scheduler.cluster_key)?;
             let address = self.start_scheduler(Some((base, cluster_key))).await?;
+            // The second call adds the scheduler to the cluster, now that it runs.
             self.call(token, &key, Some(address)).await?;
         } else if let Some(old) = &self.machine.scheduler
             && self.settings.scheduler(old.clone(), self.address) != *old
         {
+            // The flags have changed the existing scheduler's settings, such as its address.
             self.start_scheduler(None).await?;
         }
 
@@ -169,39 +180,41 @@ impl<'a> Setup<'a> {
         .await
     }
 
-    /// Starts the scheduler and returns its address. `new` has the settings for a machine without
-    /// any, and the key for one whose key is missing or older.
+    /// Starts the scheduler and returns its address. `settings_and_key` is `None` to keep what the
+    /// machine has. Otherwise, its settings apply only if the machine has no `scheduler.toml`, and
+    /// its cluster key is saved unless an existing scheduler has that key or a later one.
     pub(crate) async fn start_scheduler(
         &self,
-        new: Option<(Table, ClusterKey)>,
+        settings_and_key: Option<(Table, ClusterKey)>,
     ) -> Result<SocketAddr> {
-        let old = self.machine.scheduler.as_ref();
-        let (base, key) = new.unzip();
+        let old_config = self.machine.scheduler.as_ref();
+        let (base, key) = settings_and_key.unzip();
         let config =
-            self.settings.scheduler(old.cloned().or(base).unwrap_or_default(), self.address);
-        self.check(&SCHEDULER, old, &config).await?;
+            self.settings.scheduler(old_config.cloned().or(base).unwrap_or_default(), self.address);
+        self.check(&SCHEDULER, old_config, &config).await?;
 
         let data_dir = self.machine.data_dir(super::Role::Scheduler);
         ensure!(
-            old.is_some()
+            old_config.is_some()
                 || !fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()),
             "{data_dir} has a scheduler's data, but {SCHEDULER_CONFIG} is missing; restore that \
              file, or delete the data with `clusterctl leave --only scheduler --yes`"
         );
 
-        let file =
+        let key_file =
             Path::new(config.get("key_file").and_then(|path| path.as_str()).unwrap_or(CLUSTER_KEY));
         if let Some(key) = key
-            && (old.is_none() || !has_key(file, key.number()))
+            && (old_config.is_none() || !has_key(key_file, key.number()))
         {
             self.systemctl("stop", &SCHEDULER).await?;
-            key.save(file)?;
-            // systemd changes owners only if the directory's is wrong.
-            let dir = fs::metadata(file.with_file_name(""))?;
-            std::os::unix::fs::chown(file, Some(dir.uid()), Some(dir.gid()))?;
+            key.save(key_file)?;
+            // The scheduler's user must own the key. systemd fixes the owners of files only if that
+            // of their directory is wrong.
+            let dir = fs::metadata(key_file.with_file_name(""))?;
+            std::os::unix::fs::chown(key_file, Some(dir.uid()), Some(dir.gid()))?;
         }
 
-        self.start(&SCHEDULER, old, &config).await?;
+        self.start(&SCHEDULER, old_config, &config).await?;
         let address = advertised(&config).context("the scheduler has no address")?;
         self.wait(&SCHEDULER, "start", || {
             std::net::TcpStream::connect_timeout(&address, POLL_INTERVAL).is_ok()
@@ -226,6 +239,8 @@ impl<'a> Setup<'a> {
         Ok(config)
     }
 
+    /// Sends a join request for this machine's key. With a `scheduler` address, the request also
+    /// adds the scheduler that runs there to the cluster.
     async fn call(
         &self,
         token: &JoinToken,

@@ -46,6 +46,8 @@ pub(super) enum Shell {
 }
 
 impl Shell {
+    /// Returns a shell on the ssh `destination`, or on this machine if there is none. Doesn't
+    /// connect yet.
     pub(super) fn new(destination: Option<&str>, flags: &SshFlags) -> Result<Shell> {
         let Some(destination) = destination else {
             ensure!(
@@ -71,6 +73,7 @@ impl Shell {
 
     /// Runs a script until its first error, and returns its standard output.
     pub(super) async fn run(&self, script: &str, input: &[u8]) -> Result<String> {
+        // `command` passes the value of `SSH_CONNECTION` as `$1`, because sudo drops the variable.
         let mut command = self.command(&format!("set -eu\nssh_connection=$1\n{script}"))?;
         command
             .stdin(Stdio::piped())
@@ -81,28 +84,29 @@ impl Shell {
         let program = command.as_std().get_program().display().to_string();
         let mut child = command.spawn().with_context(|| format!("failed to run {program}"))?;
         let mut stdin = child.stdin.take().context("the script has no input")?;
-        // A script that doesn't read its input has failed, and says why.
+        // A write error is ignored: a script that doesn't read its input has failed, and says why
+        // on stderr. All three pipes are served at once, so that a full one can't block the script.
         let write = async move { anyhow::Ok(stdin.write_all(input).await.is_ok()) };
-        let (_, output, errors) =
+        let (_, stdout, stderr) =
             tokio::try_join!(write, read(child.stdout.take()), read(child.stderr.take()))?;
         let status = child.wait().await.with_context(|| format!("failed to wait for {program}"))?;
         if status.success() {
-            return Ok(output);
+            return Ok(stdout);
         }
 
-        // What `clusterctl` prints before its error is progress.
+        // If the script ran `clusterctl`, keep only its final error. The lines before are progress.
         let lines: Vec<&str> =
-            errors.rsplit_once("\nerror: ").map_or(&*errors, |(_, last)| last).lines().collect();
-        let errors = lines[lines.len().saturating_sub(ERROR_LINES_MAX)..].join("\n");
+            stderr.rsplit_once("\nerror: ").map_or(&*stderr, |(_, last)| last).lines().collect();
+        let stderr = lines[lines.len().saturating_sub(ERROR_LINES_MAX)..].join("\n");
         match (self, status.code()) {
             (Shell::Ssh { .. }, Some(SSH_FAILED)) => {
                 bail!(
-                    "ssh to {self} failed: {errors}\n\
+                    "ssh to {self} failed: {stderr}\n\
                      repeating the command is safe, and continues where it stopped"
                 )
             }
-            _ if errors.is_empty() => bail!("on {self}: a script failed with {status}"),
-            _ => bail!("on {self}: {}", errors.trim_start_matches("error: ")),
+            _ if stderr.is_empty() => bail!("on {self}: a script failed with {status}"),
+            _ => bail!("on {self}: {}", stderr.trim_start_matches("error: ")),
         }
     }
 

@@ -34,16 +34,18 @@ impl Manifests {
         namespace: Option<&str>,
     ) -> Vec<ManifestProblem> {
         if files.is_empty() {
-            let unused = ManifestProblem::in_file(
+            let unused_flags = ManifestProblem::in_file(
                 "-f",
                 "no Compose file given; --project-name, --profile and --env-file apply only to \
                  Compose files",
             );
-            return if *args == ComposeArgs::default() { Vec::new() } else { vec![unused] };
+            return if *args == ComposeArgs::default() { Vec::new() } else { vec![unused_flags] };
         }
 
         let files: Vec<_> = files.into_iter().map(|file| (file.name.into(), file.text)).collect();
         match dray_compose::convert(&files, &args.options(namespace)) {
+            // The project is named after `--namespace` unless `--project-name` is given, so only
+            // that flag can make the two differ.
             Ok((project, _)) if namespace.is_some_and(|namespace| namespace != project.name) => {
                 let problem = "differs from --namespace, but a Compose project is a namespace; \
                                use only one of them";
@@ -53,7 +55,7 @@ impl Manifests {
                 self.bundle = bundle;
                 self.add_converted(project)
             }
-            Err(found) => found
+            Err(problems) => problems
                 .iter()
                 .map(|problem| ManifestProblem::in_compose(&problem.location, &problem.text))
                 .collect(),

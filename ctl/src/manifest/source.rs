@@ -80,8 +80,11 @@ fn read_file(path: &Path) -> Result<ManifestFile, ManifestProblem> {
     Ok(ManifestFile { name, text, compose_origin: None })
 }
 
+/// Reads a manifest file as UTF-8 text. `name` is only for error messages.
 fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
     let mut bytes = Vec::new();
+
+    // One byte more than the limit is read, to detect a file that exceeds it.
     from.take(TEXT_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to read: {cause}")))?;

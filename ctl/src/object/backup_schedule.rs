@@ -66,10 +66,16 @@ impl ApiObject for wire::BackupSchedule {
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
 
-        let row = |one: &wire::TaskBackup| {
-            let taken = timestamp_with_age(one.last_success_at.ms(), now_ms);
-            let size = if_known(one.size_bytes, bytes);
-            vec![one.task.clone(), taken, size, if_known(one.read_bytes, bytes), one.error.clone()]
+        let row = |backup: &wire::TaskBackup| {
+            let last_backup = timestamp_with_age(backup.last_success_at.ms(), now_ms);
+            let size = if_known(backup.size_bytes, bytes);
+            vec![
+                backup.task.clone(),
+                last_backup,
+                size,
+                if_known(backup.read_bytes, bytes),
+                backup.error.clone(),
+            ]
         };
         let heading = ["TASK", "LAST BACKUP", "SIZE", "PROGRESS", "ERROR"];
         let table = plain(&heading, tasks(self).iter().map(row).collect());

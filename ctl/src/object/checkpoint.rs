@@ -41,7 +41,7 @@ impl ApiObject for wire::Checkpoint {
         ];
 
         let digest = file.digest.strip_prefix("sha256:").unwrap_or(&file.digest);
-        let more = vec![
+        let wide = vec![
             subject.base,
             self.holders.join(","),
             if_known(stats.memory_bytes, bytes),
@@ -49,7 +49,7 @@ impl ApiObject for wire::Checkpoint {
             digest.chars().take(12).collect(),
             reason(&self.failure).to_owned(),
         ];
-        (narrow, more)
+        (narrow, wide)
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
@@ -71,6 +71,7 @@ impl ApiObject for wire::Checkpoint {
             ("Base", subject.base.clone()),
             (
                 "Task after checkpoint",
+                // There is no digest until the checkpoint has been captured.
                 if file.digest.is_empty() { String::new() } else { task_outcome.to_owned() },
             ),
             ("Source node", self.node.clone()),

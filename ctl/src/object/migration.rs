@@ -47,6 +47,7 @@ impl ApiObject for wire::Migration {
 
     fn cells(&self, now_ms: u64) -> Cells {
         let progress = self.progress.unwrap_or_default();
+        // `rounds` lists only the finished rounds, while `progress` has the current one.
         let rounds = self.rounds.len().max(progress.round as usize);
         let narrow = vec![
             self.name().into(),
@@ -63,7 +64,7 @@ impl ApiObject for wire::Migration {
             age(self.history.first().map_or(0, |time| time.at.ms()), now_ms),
         ];
 
-        let more = vec![
+        let wide = vec![
             enum_name::of(self.params.unwrap_or_default().dirty_tracking()),
             per_second(progress.dirty_bytes_per_second),
             percent(progress.throttle_percent.max(self.throttle_percent)),
@@ -74,7 +75,7 @@ impl ApiObject for wire::Migration {
             reason(&self.failure).to_owned(),
         ];
 
-        (narrow, more)
+        (narrow, wide)
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {

@@ -40,7 +40,7 @@ impl ApiObject for wire::Node {
     fn cells(&self, now_ms: u64) -> Cells {
         let capacity = self.capacity.unwrap_or_default();
         let reserved = self.reserved.unwrap_or_default();
-        let about = self.capabilities.clone().unwrap_or_default();
+        let capabilities = self.capabilities.clone().unwrap_or_default();
         let used_cpu = self.used.map(|used| used.cpu_millis);
         let used_memory = self.used.map(|used| used.memory_bytes);
 
@@ -55,19 +55,19 @@ impl ApiObject for wire::Node {
             age(self.created_ms(), now_ms),
         ];
 
-        let more = vec![
+        let wide = vec![
             self.underlay_ip.clone(),
-            about.kernel,
-            about.criu,
-            about.cgroup,
-            about.agent_version,
+            capabilities.kernel,
+            capabilities.criu,
+            capabilities.cgroup,
+            capabilities.agent_version,
             pairs(&self.metadata().labels),
         ];
-        (narrow, more)
+        (narrow, wide)
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
-        let about = self.capabilities.clone().unwrap_or_default();
+        let capabilities = self.capabilities.clone().unwrap_or_default();
         let mut text = fields(&[
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),
@@ -78,16 +78,17 @@ impl ApiObject for wire::Node {
             ("Address", self.peer_address.clone()),
             ("Underlay IP", self.underlay_ip.clone()),
             ("Overlay IP", self.overlay_ip.clone()),
-            ("Kernel", about.kernel),
-            ("CRIU", about.criu),
-            ("Cgroups", about.cgroup),
-            ("Agent", about.agent_version),
+            ("Kernel", capabilities.kernel),
+            ("CRIU", capabilities.criu),
+            ("Cgroups", capabilities.cgroup),
+            ("Agent", capabilities.agent_version),
         ]);
 
         text.push_str(&section("Resources", &resource_table(self)));
 
-        let failing: Vec<_> =
-            failing_probes(self).map(|one| vec![one.r#type.clone(), one.message.clone()]).collect();
+        let failing: Vec<_> = failing_probes(self)
+            .map(|probe| vec![probe.r#type.clone(), probe.message.clone()])
+            .collect();
         if !failing.is_empty() {
             text.push_str(&section("Failing probes", &plain(&["PROBE", "MESSAGE"], failing)));
         }
@@ -147,9 +148,11 @@ pub(crate) fn failing_probes(node: &wire::Node) -> impl Iterator<Item = &wire::C
 
 /// Formats a node's status in kubectl's style, such as `Ready,Cordoned`.
 fn status(node: &wire::Node) -> String {
+    // A silent node is missing heartbeats, but isn't lost yet.
     let mut status =
         if node.silent { "Silent".into() } else { title(enum_name::of(node.liveness())) };
-    let failing: Vec<_> = failing_probes(node).map(|one| format!("{}Failed", one.r#type)).collect();
+    let failing: Vec<_> =
+        failing_probes(node).map(|probe| format!("{}Failed", probe.r#type)).collect();
     if !failing.is_empty() {
         status = format!("{},{}", status.replace("Ready", "NotReady"), failing.join(","));
     }
@@ -157,6 +160,7 @@ fn status(node: &wire::Node) -> String {
         status.push_str(",Off");
     }
 
+    // Only the most advanced step of taking a node out of service is shown.
     if node.deleting {
         status.push_str(",Deleting");
     } else if node.condition("Drained").is_some_and(|drained| drained.status) {

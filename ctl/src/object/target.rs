@@ -109,7 +109,9 @@ impl ObjectSelection {
 
         let kind: ObjectKind = kind.parse()?;
         let names = args.iter().map(|word| match word.split_once('/') {
-            Some((other, name)) if other.parse::<ObjectKind>()? == kind && !name.is_empty() => {
+            Some((word_kind, name))
+                if word_kind.parse::<ObjectKind>()? == kind && !name.is_empty() =>
+            {
                 Ok(kind.qualify(name, namespace))
             }
             Some(_) | None => Err(UsageError(format!(
@@ -156,11 +158,13 @@ impl ObjectSelection {
                 return Ok(ObjectSelection::in_namespace(kind, args, namespace));
             };
 
-            let is_other_kind = matches!(
+            // The name may be invalid for this kind, or the user may not read this kind. Like a
+            // missing object, neither rules out the remaining kinds.
+            let may_be_other_kind = matches!(
                 error.code(),
                 Some(Code::NotFound | Code::InvalidArgument | Code::PermissionDenied)
             );
-            if !is_other_kind {
+            if !may_be_other_kind {
                 return Err(error.into());
             }
         }
@@ -324,6 +328,7 @@ pub(crate) async fn named_tasks(
         return Ok(None);
     };
 
+    // If the words still name tasks when the default is workloads, they spell out the kind.
     let is_kind_given = parse(ObjectKind::Workload)?.kind == ObjectKind::Task;
     if !is_kind_given {
         for name in &names {

@@ -46,13 +46,13 @@ impl ApiObject for wire::Task {
             age(self.created_ms(), now_ms),
         ];
 
-        let more = vec![
+        let wide = vec![
             self.revision.to_string(),
             self.epoch.to_string(),
             name(&self.image).into(),
             self.remark(now_ms),
         ];
-        (narrow, more)
+        (narrow, wide)
     }
 
     fn remark(&self, now_ms: u64) -> String {
@@ -229,17 +229,17 @@ pub(crate) fn status(task: &wire::Task) -> String {
         status.push_str(&format!(",restoring({})", task.restoring_from));
     }
 
-    let ended = matches!(
+    let has_stopped = matches!(
         task.phase(),
         TaskPhase::Exited | TaskPhase::BackOff | TaskPhase::Failed | TaskPhase::Stopped
     );
     match &task.last_exit {
-        Some(exit) if ended && exit.oom_killed => status.push_str("(out of memory)"),
+        Some(exit) if has_stopped && exit.oom_killed => status.push_str("(out of memory)"),
         // A bare number could be mistaken for a retry count.
         Some(exit) if task.phase() == TaskPhase::BackOff => {
             status.push_str(&format!("(exit={})", exit.code))
         }
-        Some(exit) if ended => status.push_str(&format!("({})", exit.code)),
+        Some(exit) if has_stopped => status.push_str(&format!("({})", exit.code)),
         Some(_) | None => {}
     }
 

@@ -37,7 +37,7 @@ impl ApiObject for wire::Workload {
         let kind = enum_name::of(spec.r#type());
         let is_suspended = spec.cron.as_ref().is_some_and(|cron| cron.suspended);
 
-        let doing = match () {
+        let activity = match () {
             () if status.deleting => Some("deleting"),
             () if is_suspended => Some("suspended"),
             () => status.runs.last().map(run_state),
@@ -45,7 +45,7 @@ impl ApiObject for wire::Workload {
 
         let narrow = vec![
             self.name().into(),
-            doing.map_or_else(|| kind.clone(), |doing| format!("{kind},{doing}")),
+            activity.map_or_else(|| kind.clone(), |activity| format!("{kind},{activity}")),
             if is_job(self) {
                 format!("{}/{}", status.succeeded, wanted(self))
             } else {
@@ -56,10 +56,10 @@ impl ApiObject for wire::Workload {
             age(self.created_ms(), now_ms),
         ];
 
-        let cpu = requested(&spec, |asked| &asked.cpu, |CpuMillis(millis)| millis)
+        let cpu = requested(&spec, |quantities| &quantities.cpu, |CpuMillis(millis)| millis)
             .map(cpu)
             .unwrap_or_default();
-        let memory = requested(&spec, |asked| &asked.memory, |MemoryBytes(size)| size)
+        let memory = requested(&spec, |quantities| &quantities.memory, |MemoryBytes(size)| size)
             .map(bytes)
             .unwrap_or_default();
         let address = status.service_ip.clone();

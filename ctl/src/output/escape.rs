@@ -19,23 +19,24 @@ pub(crate) fn printable(text: &str, kept: &str) -> String {
 pub(super) fn log_text(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     // A container with a TTY ends its lines with CRLF.
-    let (text, end) =
+    let (text, newline) =
         text.strip_suffix('\n').map_or((&*text, ""), |line| (line.trim_end_matches('\r'), "\n"));
+    // Each part but the first follows an ESC character.
     let mut parts = text.split('\x1b');
-    let mut shown = printable(parts.next().unwrap_or_default(), "\t");
+    let mut sanitized = printable(parts.next().unwrap_or_default(), "\t");
     let mut reset = "";
 
     for part in parts {
         if is_color(part) {
-            shown.push('\x1b');
+            sanitized.push('\x1b');
             reset = "\x1b[0m";
         } else {
-            shown.push_str("\\x1b");
+            sanitized.push_str("\\x1b");
         }
-        shown.push_str(&printable(part, "\t"));
+        sanitized.push_str(&printable(part, "\t"));
     }
 
-    shown + reset + end
+    sanitized + reset + newline
 }
 
 /// Whether the text after an ESC character sets a color or weight (ECMA-48, "Select Graphic

@@ -182,15 +182,16 @@ impl MigrationDisplay {
     /// the end.
     pub(crate) fn update(&mut self, out: &mut Printer, migration: &Migration) {
         let followed = self.followed.entry(migration.name().into()).or_default();
-        let about = if self.is_multiple {
+        let prefix = if self.is_multiple {
             format!("{} {} ", migration.name(), migration.task)
         } else {
             String::new()
         };
 
+        // Without a terminal, only record the activity, as what the command is waiting for.
         if self.is_multiple && self.lines.is_none() {
             if let Some(text) = current_activity(migration) {
-                out.awaited = format!("{about}{text}");
+                out.awaited = format!("{prefix}{text}");
             }
             return;
         }
@@ -203,16 +204,16 @@ impl MigrationDisplay {
             let line = phase_line(migration, i);
             match &mut followed.spinner {
                 None => out.note(format_args!("{}: {line}", migration.task)),
-                Some(doing) => {
+                Some(spinner) => {
                     let succeeded = migration.history[i].phase() != MigrationPhase::Aborted;
                     let mark = out.mark(succeeded);
-                    doing.print_above(out, &format!("{mark} {about}{line}"));
+                    spinner.print_above(out, &format!("{mark} {prefix}{line}"));
                 }
             }
         }
 
         followed.phases_printed = followed.phases_printed.max(migration.history.len());
-        followed.show_activity(out, migration, &about);
+        followed.show_activity(out, migration, &prefix);
     }
 }
 

@@ -8,7 +8,8 @@ pub(crate) fn rfc3339(ms: u64) -> String {
     dray_api::json::rfc3339(ms.saturating_mul(1000))
 }
 
-/// Formats an age compactly, like kubectl's AGE column: `45s`, `3m5s`, `24h`.
+/// Formats an age compactly, like kubectl's AGE column: `45s`, `3m5s`, `24h`. A `then_ms` of zero
+/// means that the time is unknown, and gives `-`.
 pub(crate) fn age(then_ms: u64, now_ms: u64) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 3_600;
@@ -20,6 +21,7 @@ pub(crate) fn age(then_ms: u64, now_ms: u64) -> String {
 
     // Saturate, so that clock skew doesn't produce a negative age.
     let seconds = now_ms.saturating_sub(then_ms) / 1000;
+    // The format changes at 2 and 10 minutes, at 3 and 8 hours, and at 2 and 8 days.
     match seconds {
         0..120 => format!("{seconds}s"),
         120..600 => pair(seconds, MINUTE, "m", 1, "s"),

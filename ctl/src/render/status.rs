@@ -93,7 +93,7 @@ impl<'a> StatusView<'a> {
         nodes: Option<&'a [Object]>,
         tasks: Option<&[Object]>,
     ) -> StatusView<'a> {
-        let runs = |task: &Object| matches!(task, Object::Task(t) if is_running(t));
+        let is_running_task = |task: &Object| matches!(task, Object::Task(t) if is_running(t));
         StatusView {
             kind: "ClusterStatus",
             version: &status.version,
@@ -112,10 +112,14 @@ impl<'a> StatusView<'a> {
             cluster_cidr: &status.cluster_cidr,
             index: status.index,
             cluster_version: status.cluster_version,
-            schedulers: status.schedulers.iter().map(|one| scheduler(status, one)).collect(),
+            schedulers: status
+                .schedulers
+                .iter()
+                .map(|reported| scheduler(status, reported))
+                .collect(),
             agents: agents(nodes.unwrap_or_default()),
             nodes: nodes.map(|nodes| Counts::of(nodes, is_ready_node)),
-            tasks: tasks.map(|tasks| Counts::of(tasks, runs)),
+            tasks: tasks.map(|tasks| Counts::of(tasks, is_running_task)),
         }
     }
 }
@@ -272,19 +276,21 @@ fn scheduler_table(view: &StatusView<'_>, has_leader: bool) -> String {
     )
 }
 
+/// Renders the status for people: the schedulers, any warnings, and the cluster's totals.
 fn text(view: &StatusView<'_>, has_leader: bool) -> String {
     let mut text = scheduler_table(view, has_leader);
     text.extend(warnings(view).iter().map(|warning| format!("\n{warning}\n")));
+    // No scheduler has any data, so there is no cluster to summarize.
     if view.cluster_id.is_empty() {
         return text;
     }
 
     if !has_leader {
-        let voters = || view.schedulers.iter().filter(|one| !one.learner);
-        let heard = voters().filter(|one| one.member).count();
-        let all = voters().count();
+        let voters = || view.schedulers.iter().filter(|scheduler| !scheduler.learner);
+        let reachable = voters().filter(|scheduler| scheduler.member).count();
+        let total = voters().count();
         text.push_str(&format!(
-            "\nno leader ({heard} of {all} schedulers reachable): the cluster is read-only\n"
+            "\nno leader ({reachable} of {total} schedulers reachable): the cluster is read-only\n"
         ));
         text.push_str(
             "tasks keep running on nodes that can reach more than half of all nodes; on other \
@@ -349,6 +355,8 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
     warnings
 }
 
+/// Returns warnings about schedulers that have no data, belong to another cluster, or fail to back
+/// up. An empty cluster ID means that there is no data.
 fn scheduler_warnings(view: &StatusView<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
     if view.cluster_id.is_empty() && view.refused_nodes.is_empty() {
@@ -359,15 +367,15 @@ fn scheduler_warnings(view: &StatusView<'_>) -> Vec<String> {
         );
     }
 
-    for one in &view.schedulers {
-        if one.reachable && !one.member && !view.cluster_id.is_empty() {
-            let has = match one.cluster_id {
+    for scheduler in &view.schedulers {
+        if scheduler.reachable && !scheduler.member && !view.cluster_id.is_empty() {
+            let problem = match scheduler.cluster_id {
                 "" => "has lost its data".into(),
                 other => format!("belongs to cluster {other}"),
             };
             warnings.push(format!(
-                "scheduler {} {has} and is not a member of cluster {}; see docs/recovery.md",
-                one.id, view.cluster_id
+                "scheduler {} {problem} and is not a member of cluster {}; see docs/recovery.md",
+                scheduler.id, view.cluster_id
             ));
         }
     }

@@ -49,6 +49,7 @@ pub(crate) async fn run(
         .context("failed to put the terminal into raw mode")?;
 
     if stdin {
+        // Reading stdin blocks, so it gets a thread of its own.
         std::thread::spawn({
             let requests = requests.clone();
             move || send_stdin(&requests)
@@ -81,7 +82,8 @@ fn send_stdin(requests: &mpsc::Sender<ExecRequest>) {
 }
 
 /// Prints the remote command's output and forwards terminal resizes to it until it exits. Returns
-/// its exit code.
+/// its exit code. If SIGTERM or SIGHUP arrives first, returns 128 plus the signal's number, as a
+/// shell does.
 async fn relay(
     mut output: Streaming<ExecResponse>,
     requests: mpsc::Sender<ExecRequest>,

@@ -54,12 +54,12 @@ impl Tunnel {
 
     /// Copies data between `stream` and the task until both directions are closed.
     pub(crate) async fn relay(mut self, stream: impl AsyncRead + AsyncWrite) {
-        let (mut from, mut to) = split(stream);
+        let (mut reader, mut writer) = split(stream);
         let requests = self.requests;
         let upstream = async move {
-            let mut piece = vec![0; CHUNK_BYTES];
-            while let Ok(count @ 1..) = from.read(&mut piece).await {
-                let data = Message::Data(piece[..count].to_vec().into());
+            let mut buffer = vec![0; CHUNK_BYTES];
+            while let Ok(count @ 1..) = reader.read(&mut buffer).await {
+                let data = Message::Data(buffer[..count].to_vec().into());
                 if requests.send(ForwardRequest { message: Some(data) }).await.is_err() {
                     return;
                 }
@@ -68,12 +68,12 @@ impl Tunnel {
 
         let downstream = async {
             while let Ok(Some(response)) = self.responses.message().await {
-                if to.write_all(&response.data).await.is_err() {
+                if writer.write_all(&response.data).await.is_err() {
                     return;
                 }
             }
             // Ignore errors: the local client may have disconnected already.
-            let _ = to.shutdown().await;
+            let _ = writer.shutdown().await;
         };
         tokio::join!(upstream, downstream);
     }

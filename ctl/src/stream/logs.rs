@@ -158,8 +158,11 @@ impl<'a> LogPrinter<'a> {
         copied
     }
 
+    /// Prints the log until it ends, and reopens a followed stream whenever it breaks.
     async fn copy_all(&mut self) -> anyhow::Result<()> {
         let mut last_notice = String::new();
+        // The first attempt fails fast, and any error is final. Once a stream has been open, the
+        // cluster is known to exist, so later attempts wait for it.
         let mut retry = RetryPolicy::FailFast;
         loop {
             let open = async |channel| containers(channel).logs(self.request.clone()).await;

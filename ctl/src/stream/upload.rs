@@ -36,16 +36,16 @@ pub(crate) async fn send<T>(
     out: &Printer,
 ) -> Result<T> {
     let progress = UploadProgress::new(out, size);
-    // A request stream can't return an error. It ends early, and the scheduler rejects the
-    // truncated upload.
+    // A request stream can't return an error. After a read error it ends early, and the scheduler
+    // rejects the truncated upload. The real cause is kept here, to be reported instead.
     let read_error = Arc::new(OnceLock::new());
     let attempt = async |channel| {
         let read_error = Arc::clone(&read_error);
-        let mut count = progress.counter();
+        let mut count_progress = progress.counter();
         let chunks =
             ReaderStream::with_capacity(tokio::fs::File::open(path).await?, UPLOAD_CHUNK_BYTES)
                 .map_while(move |chunk| {
-                    chunk.inspect(&mut count).map_err(|error| read_error.set(error)).ok()
+                    chunk.inspect(&mut count_progress).map_err(|error| read_error.set(error)).ok()
                 });
         import(channel, Box::pin(chunks)).await
     };

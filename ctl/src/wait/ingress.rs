@@ -37,7 +37,7 @@ pub(crate) async fn wait_for_hosts(
 
         match ready.reason.as_str() {
             "Ready" => out.note(format_args!("ingress/{host} is ready")),
-            // The scheduler has warned of this.
+            // The cluster runs no ingress, which the scheduler has already warned about.
             "NotEnabled" => {}
             _ => out.warning(format_args!(
                 "ingress/{host}: {}; see `clusterctl get ingresses`",
@@ -49,7 +49,8 @@ pub(crate) async fn wait_for_hosts(
     Ok(())
 }
 
-/// Returns a host's `Ready` condition once the ingress has decided about it, or at the deadline.
+/// Returns a host's `Ready` condition once the host is no longer pending or waiting for a
+/// certificate. At the deadline, returns the condition as it is.
 async fn wait_for_decision(
     client: &Client,
     host: &str,
@@ -57,7 +58,7 @@ async fn wait_for_decision(
     out: &mut Printer,
 ) -> Result<Condition> {
     let mut hosts = WatchCache::<Ingress>::open(client, Selection::any_of("name", [host])).await?;
-    let mut waiting = Spinner::new(out);
+    let mut spinner = Spinner::new(out);
 
     loop {
         let found = hosts.objects.get(host);
@@ -67,7 +68,7 @@ async fn wait_for_decision(
             return Ok(ready);
         }
 
-        waiting.set_message_quietly(out, format!("ingress/{host}: {}", ready.message));
+        spinner.set_message_quietly(out, format!("ingress/{host}: {}", ready.message));
         match timeout_at(deadline, hosts.changed()).await {
             Ok(changed) => changed?,
             Err(_) => return Ok(ready),

@@ -32,18 +32,19 @@ pub(crate) async fn wait_until_finished(
 ) -> anyhow::Result<Option<Vec<Migration>>> {
     let names: Vec<&str> = started.iter().map(Migration::name).collect();
     let what = format!("waiting for migration/{} (still in progress)", names.join(", "));
-    let over = with_timeout(client, &what, out, async |out| {
-        let ended = watch_progress(client, &names, out).await?;
+    let waiting = with_timeout(client, &what, out, async |out| {
+        let finished = watch_progress(client, &names, out).await?;
+        // An aborted migration is over for the user only once the source has resumed the task.
         for migration in
-            ended.iter().filter(|migration| migration.phase() == MigrationPhase::Aborted)
+            finished.iter().filter(|migration| migration.phase() == MigrationPhase::Aborted)
         {
             aborted::wait_until_released(client, migration, out).await?;
         }
-        Ok(ended)
+        Ok(finished)
     });
-    let ended = unless_interrupted(over).await?;
+    let finished = unless_interrupted(waiting).await?;
 
-    if ended.is_none() {
+    if finished.is_none() {
         for migration in started {
             let name = migration.name();
             out.note(format_args!(
@@ -54,7 +55,7 @@ pub(crate) async fn wait_until_finished(
         }
     }
 
-    Ok(ended)
+    Ok(finished)
 }
 
 /// Returns the exit code for finished migrations: 1 if any was aborted.
@@ -77,48 +78,50 @@ pub(crate) async fn print_summaries(
 }
 
 /// Shows progress until all migrations have finished and their source nodes have cleaned up.
+/// Returns their final states, in the order of `names`.
 async fn watch_progress(
     client: &Client,
     names: &[&str],
     out: &mut Printer,
 ) -> anyhow::Result<Vec<Migration>> {
     let mut watch = client.watch::<Migration>(Selection::any_of("name", names)).await?;
-    let mut phases = MigrationDisplay::new(out, names.len() > 1);
-    let mut last: BTreeMap<String, Migration> = BTreeMap::new();
+    let mut display = MigrationDisplay::new(out, names.len() > 1);
+    let mut latest: BTreeMap<String, Migration> = BTreeMap::new();
     loop {
         // Cancel-safe: `next` holds no change across an await.
         let change = match tokio::time::timeout(CLEANUP_TIMEOUT, watch.next()).await {
             Ok(change) => change.context("failed to watch the migration")?,
-            Err(_) if all(names, &last, is_finished) => break,
+            // Nothing has changed for a while. If only the cleanup is left, don't wait for it.
+            Err(_) if all_satisfy(names, &latest, is_finished) => break,
             Err(_) => continue,
         };
 
         match change {
             WatchEvent::Updated(migration) => {
-                phases.update(out, &migration);
-                last.insert(migration.name().into(), migration);
-                if all(names, &last, is_cleaned_or_aborted) {
+                display.update(out, &migration);
+                latest.insert(migration.name().into(), migration);
+                if all_satisfy(names, &latest, is_cleaned_or_aborted) {
                     break;
                 }
             }
             // The cluster keeps only the most recent of the finished migrations.
             WatchEvent::Removed(removed) => anyhow::ensure!(
-                last.get(removed.name()).is_some_and(is_finished),
+                latest.get(removed.name()).is_some_and(is_finished),
                 "the outcome of migration/{} is unknown, because its record was removed; run \
                  `clusterctl get tasks` to see where the task runs",
                 removed.name()
             ),
-            WatchEvent::Synced if last.is_empty() => break,
+            WatchEvent::Synced if latest.is_empty() => break,
             WatchEvent::Synced | WatchEvent::Restarted => {}
         }
     }
 
     let missing = |name| CallError::from(Status::not_found(format!("migration {name} not found")));
-    let found = names.iter().map(|name| last.remove(*name).ok_or_else(|| missing(name)));
+    let found = names.iter().map(|name| latest.remove(*name).ok_or_else(|| missing(name)));
     Ok(found.collect::<Result<_, _>>()?)
 }
 
-fn all(
+fn all_satisfy(
     names: &[&str],
     last: &BTreeMap<String, Migration>,
     condition: fn(&Migration) -> bool,

@@ -24,27 +24,29 @@ pub(crate) async fn wait_until_restored(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let mut tasks = WatchCache::<Task>::open(client, Selection::any_of("name", [id])).await?;
-    let mut waiting = Spinner::new(out);
+    let mut spinner = Spinner::new(out);
     let started = Instant::now();
     let mut first_failure = None::<Instant>;
 
     let node = loop {
         let task = tasks.objects.get(id).with_context(|| format!("task/{id} was deleted"))?;
+        // There is no progress to report once the task is running.
         let Some(progress) = restore_progress(task) else { break &task.node };
-        waiting.set_message(out, progress);
+        spinner.set_message(out, progress);
         if task.phase() == TaskPhase::Failed {
             first_failure.get_or_insert_with(Instant::now);
         }
 
-        let failing = first_failure.map(|since| since.elapsed()).unwrap_or_default();
-        if let Some(why) = restore_failure(task, started.elapsed(), failing) {
+        let failing_for = first_failure.map(|since| since.elapsed()).unwrap_or_default();
+        if let Some(why) = restore_failure(task, started.elapsed(), failing_for) {
             anyhow::bail!(why);
         }
 
+        // Wake up even without a change, because `restore_failure` depends on the time.
         tokio::time::timeout(POLL_INTERVAL, tasks.changed()).await.unwrap_or(Ok(()))?;
     };
 
-    drop(waiting);
+    drop(spinner);
     out.note(format_args!("task/{id} is running on {node}"));
     Ok(())
 }

@@ -28,13 +28,13 @@ pub(crate) async fn set_paused(
         .call(async |channel| TaskServiceClient::new(channel).pause_task(request.clone()).await)
         .await?;
 
-    let judge = |_: &Task, now: Option<&Task>| {
-        let now = now.with_context(|| format!("task {name} was deleted while waiting"))?;
+    let judge = |_: &Task, current: Option<&Task>| {
+        let current = current.with_context(|| format!("task {name} was deleted while waiting"))?;
         ensure!(
-            now.pause_requested == paused,
+            current.pause_requested == paused,
             "task {name} has exited, or was paused or unpaused by another request"
         );
-        Ok((now.paused == paused).then(|| now.clone()))
+        Ok((current.paused == paused).then(|| current.clone()))
     };
 
     let mut done = with_timeout(client, "waiting for the task's node", out, async |out| {
@@ -56,25 +56,27 @@ pub(crate) async fn wait_for_tasks<T>(
         return Ok(Vec::new());
     }
 
-    let mut known =
+    let mut cache =
         WatchCache::<Task>::open(client, Selection::any_of("name", tasks.iter().map(Task::name)))
             .await?;
-    let mut waiting = Spinner::new(out);
+    let mut spinner = Spinner::new(out);
     let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
 
     loop {
-        for (first, result) in tasks.iter().zip(&mut results).filter(|(_, result)| result.is_none())
+        for (initial, result) in
+            tasks.iter().zip(&mut results).filter(|(_, result)| result.is_none())
         {
-            *result = judge(first, known.objects.get(first.name()))?;
+            *result = judge(initial, cache.objects.get(initial.name()))?;
         }
 
-        let Some(open) = results.iter().position(Option::is_none) else {
+        // The spinner shows the first task that has no result yet.
+        let Some(pending) = results.iter().position(Option::is_none) else {
             return Ok(results.into_iter().flatten().collect());
         };
-        if let Some(task) = known.objects.get(tasks[open].name()) {
-            waiting.set_message(out, status_message(task));
+        if let Some(task) = cache.objects.get(tasks[pending].name()) {
+            spinner.set_message(out, status_message(task));
         }
 
-        known.changed().await?;
+        cache.changed().await?;
     }
 }

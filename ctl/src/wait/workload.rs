@@ -65,7 +65,8 @@ impl WaitGoal {
 
     /// Decides whether the goal is met. `workload` is `None` once it is deleted.
     fn judge(&self, workload: Option<&Workload>) -> Verdict {
-        let Some((workload, status)) = workload.and_then(|one| Some((one, one.status.as_ref()?)))
+        let Some((workload, status)) =
+            workload.and_then(|workload| Some((workload, workload.status.as_ref()?)))
         else {
             return Verdict::Failed("the workload was deleted".into());
         };
@@ -73,12 +74,15 @@ impl WaitGoal {
         let count = format!("{} of {} ready", status.ready, status.wanted);
         let is_stabilizing =
             workload.condition(READY).is_some_and(|ready| ready.reason == STABILIZING);
+        // A goal's revision of zero accepts any revision, so the current one is judged.
         let revision = if self.revision == 0 { status.revision } else { self.revision };
         let is_any_revision = self.revision == 0 && !status.deleting;
 
         if is_any_revision && is_cron(workload) {
+            // A cron workload runs on its schedule, so there are no replicas to wait for.
             Verdict::Met(next_run(status))
         } else if is_any_revision && status.rollout.is_some() {
+            // Tasks of the old revision count too, so the rolling update needn't finish.
             if status.ready >= status.wanted {
                 Verdict::Met(count)
             } else {
@@ -129,29 +133,32 @@ async fn watch_goals(
 ) -> anyhow::Result<Vec<String>> {
     let names = Selection::any_of("name", goals.iter().map(|goal| &goal.workload));
     let mut workloads = WatchCache::<Workload>::open(client, names).await?;
-    let mut waiting = Spinner::new(out);
+    let mut spinner = Spinner::new(out);
     let mut results: Vec<Option<String>> = vec![None; goals.len()];
-    let mut progress_at = Instant::now();
+    let mut next_progress_at = Instant::now();
 
     loop {
-        let mut missing = None;
+        // The message of the first goal that is still pending.
+        let mut pending = None;
         for (goal, result) in goals.iter().zip(&mut results).filter(|(_, result)| result.is_none())
         {
             match goal.judge(workloads.objects.get(&goal.workload)) {
                 Verdict::Met(message) => *result = Some(goal.describe(&message)),
                 Verdict::Pending(message) => {
-                    missing = missing.or_else(|| Some(goal.describe(&message)))
+                    pending = pending.or_else(|| Some(goal.describe(&message)))
                 }
                 Verdict::Failed(message) => anyhow::bail!(goal.describe(&message)),
             }
         }
 
-        let Some(missing) = missing else { return Ok(results.into_iter().flatten().collect()) };
-        if Instant::now() < progress_at {
-            timeout_at(progress_at, workloads.changed()).await.unwrap_or(Ok(()))?;
+        let Some(pending) = pending else { return Ok(results.into_iter().flatten().collect()) };
+        // Rate-limit the progress messages. One that is held back is shown when its time comes,
+        // even if nothing changes until then.
+        if Instant::now() < next_progress_at {
+            timeout_at(next_progress_at, workloads.changed()).await.unwrap_or(Ok(()))?;
         } else {
-            waiting.set_message(out, missing);
-            progress_at = Instant::now() + PROGRESS_INTERVAL;
+            spinner.set_message(out, pending);
+            next_progress_at = Instant::now() + PROGRESS_INTERVAL;
             workloads.changed().await?;
         }
     }

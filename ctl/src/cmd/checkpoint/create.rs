@@ -67,15 +67,15 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let started = start(args, client).await?;
     if args.dry_run || !args.wait.is_enabled() {
-        let how = if args.dry_run { "can be created" } else { "started" };
+        let outcome = if args.dry_run { "can be created" } else { "started" };
         if args.output.is_human_readable() {
             let name = started.name();
             let task = task(&started);
             let node = &started.node;
             // The name in a dry-run response isn't the one that a real checkpoint would get.
-            let what =
+            let subject =
                 if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
-            out.line(format_args!("{what} {how}: {task} on {node}"))?;
+            out.line(format_args!("{subject} {outcome}: {task} on {node}"))?;
         } else {
             show(started, args.output, out)?;
         }
@@ -102,6 +102,8 @@ async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
     Ok(client.call(create).await?)
 }
 
+/// Waits until the checkpoint is ready or has failed, and prints the result. Ctrl-C only stops the
+/// waiting.
 async fn follow(
     args: &Args,
     started: &Checkpoint,
@@ -110,11 +112,11 @@ async fn follow(
 ) -> anyhow::Result<ExitCode> {
     let name = started.name();
     let what = format!("waiting for checkpoint/{name} (still in progress)");
-    let over = with_timeout(client, &what, out, async |out| {
+    let waiting = with_timeout(client, &what, out, async |out| {
         wait_until_finished(client, started, out).await
     });
 
-    let Some(ended) = unless_interrupted(over).await? else {
+    let Some(finished) = unless_interrupted(waiting).await? else {
         out.note(format_args!(
             "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint \
              delete {}`",
@@ -123,11 +125,11 @@ async fn follow(
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
 
-    let failed = ended.phase() == CheckpointPhase::Failed;
+    let failed = finished.phase() == CheckpointPhase::Failed;
     if args.output.is_human_readable() {
-        summary(out, &ended)?
+        summary(out, &finished)?
     } else {
-        show(ended, args.output, out)?
+        show(finished, args.output, out)?
     }
 
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
@@ -163,12 +165,14 @@ fn progress_message(checkpoint: &Checkpoint) -> Option<String> {
     }
 }
 
+/// Prints the outcome of a finished checkpoint, and what the user can do next.
 fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
     let Checkpoint { node, failure, .. } = checkpoint;
     let name = checkpoint.name();
     let task = task(checkpoint);
     if checkpoint.phase() == CheckpointPhase::Failed {
         out.warning(format_args!("checkpoint/{name} of {task} failed: {}", reason(failure)));
+        // The lines after the first are the end of the CRIU log, which the warning leaves out.
         if failure.lines().nth(1).is_some() {
             out.note(format_args!(
                 "run `clusterctl describe checkpoint {name}` to see the end of the CRIU log"

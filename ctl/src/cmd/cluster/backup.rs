@@ -40,17 +40,24 @@ Examples:
 A restore stops no task: the cluster waits on hold for `clusterctl cluster resume`. See
 docs/recovery.md.";
 
+/// Downloads a backup of the cluster's state to `path`. It comes from the most up-to-date
+/// scheduler, so this also works without a quorum.
 pub(super) async fn create(
     path: &Path,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let (best, status) = cluster_status::best_status(client).await?;
+    let (most_up_to_date, status) = cluster_status::best_status(client).await?;
     let open = async |channel| {
         ClusterServiceClient::new(channel).backup_cluster(BackupClusterRequest {}).await
     };
-    let chunks =
-        best.as_ref().unwrap_or(client).call_with(RetryPolicy::FailFast, None, open).await?;
+    let chunks = most_up_to_date
+        .as_ref()
+        .unwrap_or(client)
+        .call_with(RetryPolicy::FailFast, None, open)
+        .await?;
+
+    // `None` means that the user has pressed Ctrl-C.
     let Some(size) = download::save(chunks, path, out).await? else {
         return Ok(EXIT_INTERRUPTED.into());
     };
@@ -69,21 +76,24 @@ pub(super) async fn create(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Checks that the backup at `path` is intact and opens with the cluster key in `key_file`, and
+/// prints its summary.
 pub(super) fn verify(
     path: &Path,
-    key: &Path,
+    key_file: &Path,
     format: Format,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let read = |path: &Path| {
         std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))
     };
-    let (summary, _) = ClusterKey::load(key)?
+    let (summary, _) = ClusterKey::load(key_file)?
         .open_backup(&mut read(path)?)
         .with_context(|| path.display().to_string())?;
 
     if let Format::Data(encoding) = format {
         let mut json = serde_json::to_value(&summary)?;
+        // The ID serializes as a number, but users know it in hexadecimal.
         json["cluster"] = summary.cluster.to_string().into();
         return out.data(encoding, &json);
     }
@@ -105,6 +115,8 @@ pub(super) fn verify(
     Ok(out.line(fields(&rows).trim_end())?)
 }
 
+/// Uploads a backup to one scheduler, which restores the cluster from it. Then shows how to resume
+/// the cluster, which is on hold.
 pub(super) async fn restore(
     path: &Path,
     validate_only: bool,
@@ -112,22 +124,24 @@ pub(super) async fn restore(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let size = upload::checked_size(path)?;
+
+    // This client talks to only one scheduler, so that a retry can't create a second cluster.
     let scheduler = cluster_status::founder(client).await?;
     let send = async |channel, chunks: BoxStream<'static, _>| {
         let start = tokio_stream::once(Message::Start(RestoreClusterStart { validate_only }));
         let requests = start
             .chain(chunks.map(Message::Chunk))
-            .map(|one| RestoreClusterRequest { message: Some(one) });
+            .map(|message| RestoreClusterRequest { message: Some(message) });
         ClusterServiceClient::new(channel).restore_cluster(requests).await
     };
-    let done = upload::send(&scheduler, (path, size), send, out).await?;
+    let restored = upload::send(&scheduler, (path, size), send, out).await?;
 
     out.line(format_args!(
         "cluster {} restored as of {}{}; removed schedulers: {}",
-        done.cluster_id,
-        rfc3339(done.taken_at.ms()),
+        restored.cluster_id,
+        rfc3339(restored.taken_at.ms()),
         dry_suffix(validate_only),
-        list(&done.removed_schedulers)
+        list(&restored.removed_schedulers)
     ))?;
 
     if validate_only { Ok(ExitCode::SUCCESS) } else { show_next_step(&scheduler, out).await }

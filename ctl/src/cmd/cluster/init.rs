@@ -110,6 +110,8 @@ async fn check_not_listed(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
+/// Starts the first scheduler on this machine, creates the cluster, and joins the machine as its
+/// first node. With `--for-restore`, only starts an empty scheduler.
 async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> Result<()> {
     let setup = Setup::new(machine, &args.settings, None)?;
     if let Some(file) = &args.for_restore {
@@ -124,19 +126,22 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
     }
 
     setup.check_node().await?;
-    let new = match machine.scheduler {
+
+    // If the command is repeated, the existing scheduler keeps its settings and its cluster key.
+    let settings_and_key = match machine.scheduler {
         Some(_) => None,
         None => Some((FIRST_SCHEDULER.parse()?, ClusterKey::generate()?)),
     };
-    step(out, "starting the scheduler".into(), setup.start_scheduler(new)).await?;
+    step(out, "starting the scheduler".into(), setup.start_scheduler(settings_and_key)).await?;
 
     let client = &Client::with_sockets(&[SCHEDULER_SOCKET.into()])?;
     let cluster_id = bootstrap(machine, client).await?;
     machine.check_cluster(Some(&cluster_id))?;
 
+    // The node joins like any other, with a token that exists only for this step.
     let join = async |token: String| setup.join(&token.parse()?).await.map(drop);
-    let token = args.labels.request(JoinTokenKind::Node, Some(setup.name.as_str()));
-    step(out, "starting the node".into(), with_token(client, token, join)).await?;
+    let token_request = args.labels.request(JoinTokenKind::Node, Some(setup.name.as_str()));
+    step(out, "starting the node".into(), with_token(client, token_request, join)).await?;
     step(
         out,
         format!("waiting for node/{}", setup.name),
@@ -185,17 +190,21 @@ async fn admin_context(client: &Client) -> Result<ClientConfig> {
     context_of(FIRST_ADMIN, created, client, &[]).await
 }
 
+/// Runs `cluster init` on another machine, and saves the admin context that it prints, named after
+/// `name`. Also saves a copy of the cluster key on this machine.
 async fn over_ssh(
     args: &Args,
     (machine, destination): (&Machine, &str),
     name: Option<&str>,
     out: &mut Printer,
 ) -> Result<()> {
+    // A new scheduler defaults to the address at which ssh has reached its machine.
     let mut settings = args.settings.clone();
     if settings.address.is_none() && machine.scheduler.is_none() {
         settings.address = machine.ssh_address;
     }
 
+    // `--skip-checks` is safe, because the caller has already checked the machine.
     let mut command =
         ["cluster", "init", "--print-context", "--skip-checks"].map(String::from).to_vec();
     command.extend(args.labels.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
@@ -206,10 +215,12 @@ async fn over_ssh(
             .await?;
     let printed = ClientConfig::parse(&output).ok().and_then(|file| file.get(file.current()).ok());
 
-    // The machine doesn't get to name files on this one.
+    // A context can also name files on this machine, which the remote one must not get to choose.
     let ClusterContext { servers, token, ca, .. } =
         printed.context("the machine has printed no context")?;
     let mut context = ClusterContext { servers, token, ca, ..Default::default() };
+
+    // The context is saved even if the scheduler is unreachable, so that its token isn't lost.
     let reached = reach(&mut context, destination).await;
     let name = save_context(context, name, reached.is_ok())?;
 

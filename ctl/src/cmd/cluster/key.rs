@@ -70,6 +70,8 @@ pub(super) async fn print(client: &Client, out: &mut Printer) -> Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
+/// Runs `cluster certificate`: fetches the cluster key, and signs a user's client certificate with
+/// it on this machine.
 pub(super) async fn issue(
     args: &CertificateArgs,
     client: &Client,
@@ -95,6 +97,8 @@ pub(super) async fn issue(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Starts a rotation of the cluster key, updates this machine's copies of the key and the CA
+/// certificate, and by default waits until the new key is in use.
 pub(super) async fn rotate(
     args: &RotateArgs,
     connection: &Connection,
@@ -103,7 +107,12 @@ pub(super) async fn rotate(
     let client = &connection.client()?;
     let request = RotateClusterKeyRequest { validate_only: false };
     let Cluster { cluster_id, schedulers, key_rotation, .. } = best_status(client).await?.1;
-    if let Some(down) = schedulers.iter().find(|one| !one.reachable && key_rotation.is_empty()) {
+
+    // `key_rotation` is empty unless a rotation is in progress. In that case the request starts no
+    // other, so the command may be repeated while a scheduler is down.
+    if let Some(down) =
+        schedulers.iter().find(|scheduler| !scheduler.reachable && key_rotation.is_empty())
+    {
         bail!("a rotation needs all schedulers; start or remove scheduler {}", down.id);
     }
 
@@ -111,14 +120,17 @@ pub(super) async fn rotate(
         .call(async |channel| TrustServiceClient::new(channel).rotate_cluster_key(request).await)
         .await?;
 
-    // The same scheduler responds, which has the new key. Backups use it from now on.
+    // Backups use the new key from now on, so it is saved before the wait. The client stays with
+    // the scheduler that has started the rotation, which already has that key.
     save_copy(&cluster_id, client, out).await?;
+
+    // The contexts with the same CA certificate as this connection are those of this cluster.
     let mut config = ClientConfig::load()?;
-    let stale = config
+    let stale_contexts = config
         .contexts
         .values_mut()
         .filter(|context| context.ca.is_some() && context.ca == connection.saved_ca);
-    if stale.map(|context| context.ca = Some(started.ca_certificate.clone())).count() > 0 {
+    if stale_contexts.map(|context| context.ca = Some(started.ca_certificate.clone())).count() > 0 {
         config.save()?;
     }
 

@@ -167,6 +167,7 @@ pub(super) async fn upgrade(
     start(&args.start, request, client, out).await
 }
 
+/// Runs `cluster maintenance`: shows, follows, pauses, resumes or cancels the latest maintenance.
 pub(super) async fn control(
     args: &MaintenanceArgs,
     client: &Client,
@@ -219,9 +220,11 @@ pub(super) async fn control(
     print(&maintenance, args.output, out).map(|()| ExitCode::SUCCESS)
 }
 
+/// Prints the plan of a maintenance, and starts it unless a machine is blocked. `work` says what to
+/// do on each machine; the request's other fields come from `args`.
 async fn start(
     args: &StartArgs,
-    what: StartMaintenanceRequest,
+    work: StartMaintenanceRequest,
     client: &Client,
     out: &mut Printer,
 ) -> Result<ExitCode> {
@@ -234,13 +237,15 @@ async fn start(
         allow_outage: args.allow_outage,
         allow_stop: args.allow_stop,
         request_id: request_id(),
-        ..what
+        ..work
     };
 
-    let check = StartMaintenanceRequest { validate_only: true, ..request.clone() };
-    let plan = request_start(client, &check).await?;
+    // A dry run returns the plan. A machine's `blocker` is empty if the machine can go down.
+    let dry_run_request = StartMaintenanceRequest { validate_only: true, ..request.clone() };
+    let plan = request_start(client, &dry_run_request).await?;
     let is_blocked = plan.machines.iter().any(|machine| !machine.blocker.is_empty());
 
+    // JSON output is a single document, so it is the plan only if the command ends here.
     match args.output {
         ReportFormat::Table => out.bytes(table(&plan).as_bytes())?,
         ReportFormat::Json if args.dry_run || is_blocked => print(&plan, args.output, out)?,
@@ -291,43 +296,50 @@ async fn request_start(
 
 const GOES_ON: &str = "the maintenance goes on; see `clusterctl cluster maintenance`";
 
+/// Shows the progress of the maintenance until it stops running, and fails unless it has completed.
+/// Ctrl-C only stops the waiting.
 async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Result<ExitCode> {
     let following =
         with_timeout(client, "waiting for the maintenance, which goes on", out, async |out| {
             until_stopped(client, out).await
         });
-    let Some(ended) = unless_interrupted(following).await? else {
+    let Some(maintenance) = unless_interrupted(following).await? else {
         out.note(GOES_ON);
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     if matches!(format, ReportFormat::Json) {
-        print(&ended, format, out)?;
+        print(&maintenance, format, out)?;
     }
 
-    let done =
-        ended.machines.iter().filter(|machine| machine.step() == MaintenanceStep::Done).count();
-    let all = ended.machines.len();
-    match ended.phase() {
+    let done = maintenance
+        .machines
+        .iter()
+        .filter(|machine| machine.step() == MaintenanceStep::Done)
+        .count();
+    let total = maintenance.machines.len();
+    match maintenance.phase() {
         MaintenancePhase::Completed if matches!(format, ReportFormat::Table) => {
-            out.line(format_args!("maintenance completed on {all} of {all} machines"))?
+            out.line(format_args!("maintenance completed on {total} of {total} machines"))?
         }
         MaintenancePhase::Completed => {}
         MaintenancePhase::Canceled => {
-            bail!("the maintenance was canceled after {done} of {all} machines")
+            bail!("the maintenance was canceled after {done} of {total} machines")
         }
         _ => bail!(
-            "the maintenance has stopped after {done} of {all} machines: {}\n\
+            "the maintenance has stopped after {done} of {total} machines: {}\n\
              run `clusterctl cluster maintenance resume`, or `cancel`",
-            printable(&ended.message, "\n")
+            printable(&maintenance.message, "\n")
         ),
     }
 
     Ok(ExitCode::SUCCESS)
 }
 
+/// Polls the maintenance until it is no longer running, and returns it. Prints a line whenever the
+/// current machine or its step changes.
 async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance> {
-    let mut waiting = Spinner::new(out);
-    let mut shown = None;
+    let mut spinner = Spinner::new(out);
+    let mut printed_step = None;
     loop {
         let call = async |channel| {
             MaintenanceServiceClient::new(channel)
@@ -336,9 +348,11 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
         };
 
         match client.call(call).await {
-            Ok(now) if now.phase() != MaintenancePhase::Running => return Ok(now),
-            Ok(now) => {
-                let current = now
+            Ok(maintenance) if maintenance.phase() != MaintenancePhase::Running => {
+                return Ok(maintenance);
+            }
+            Ok(maintenance) => {
+                let current = maintenance
                     .machines
                     .iter()
                     .enumerate()
@@ -348,21 +362,21 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
                     format!(
                         "[{}/{}] {}: {}",
                         i + 1,
-                        now.machines.len(),
+                        maintenance.machines.len(),
                         machine.node,
                         enum_name::of(machine.step())
                     )
                 });
-                if let Some(step) = step.filter(|step| shown.as_ref() != Some(step)) {
-                    waiting.print_above(out, &step);
-                    shown = Some(step);
+                if let Some(step) = step.filter(|step| printed_step.as_ref() != Some(step)) {
+                    spinner.print_above(out, &step);
+                    printed_step = Some(step);
                 }
 
-                waiting.set_message_quietly(out, printable(&now.message, ""));
+                spinner.set_message_quietly(out, printable(&maintenance.message, ""));
             }
             // The only scheduler that this client knows may be rebooting.
             Err(CallError::Unreachable { .. }) => {
-                waiting.set_message_quietly(out, "waiting for a scheduler".into())
+                spinner.set_message_quietly(out, "waiting for a scheduler".into())
             }
             Err(error) if error.code() == Some(tonic::Code::Unavailable) => {}
             Err(error) => return Err(error.into()),

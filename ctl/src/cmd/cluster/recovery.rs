@@ -67,23 +67,25 @@ pub(crate) struct ResumeArgs {
     output: Format,
 }
 
+/// Makes the most up-to-date scheduler the only one, after the quorum is lost. Without `--yes`,
+/// only shows what would happen, and fails.
 pub(super) async fn recover(
     args: &RecoverArgs,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    // A failover must not repeat the call on a second scheduler.
+    // This client talks to only one scheduler: a failover must not repeat the call on a second.
     let survivor = best_status(client)
         .await?
         .0
         .ok_or_else(|| anyhow::anyhow!("no scheduler responds in time"))?;
     let request = RecoverClusterRequest { validate_only: !args.yes };
-    let done = survivor
+    let response = survivor
         .call(async |channel| ClusterServiceClient::new(channel).recover_cluster(request).await)
         .await?;
-    let id = done.id;
+    let id = response.id;
 
-    let removed = list(&done.removed_schedulers);
+    let removed = list(&response.removed_schedulers);
     if !args.yes {
         out.line(format_args!(
             "scheduler/{id} would be the only scheduler; to be removed for good: {removed}"
@@ -109,6 +111,8 @@ pub(super) async fn show_next_step(client: &Client, out: &mut Printer) -> anyhow
     Ok(ExitCode::SUCCESS)
 }
 
+/// Ends the cluster's hold, and adopts what the nodes run. Without `--confirm` or `--yes`, only
+/// shows the differences, and fails.
 pub(super) async fn resume(
     args: &ResumeArgs,
     client: &Client,
@@ -119,8 +123,11 @@ pub(super) async fn resume(
     }
 
     let ignore_missing_nodes = args.ignore_missing_nodes;
+
+    // The confirmation code is the preview's etag, so the request fails if a node has reported
+    // since. With `--yes` the etag is empty, which skips that check.
     let etag = args.confirm.map(|code| code.to_string()).unwrap_or_default();
-    let done = call(
+    let resumed = call(
         client,
         ResumeClusterRequest {
             request_id: request_id(),
@@ -130,17 +137,20 @@ pub(super) async fn resume(
         },
     )
     .await?;
-    show(&done, args.output, out)?;
+    show(&resumed, args.output, out)?;
 
     if args.output.is_human_readable() {
-        out.line(format_args!("cluster resumed as generation {}", done.generation))?;
+        out.line(format_args!("cluster resumed as generation {}", resumed.generation))?;
     }
 
     Ok(ExitCode::SUCCESS)
 }
 
+/// Shows how the nodes differ from the schedulers' state, and the command that confirms this.
 async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::Result<()> {
     wait_for_reports(client, out).await?;
+
+    // Missing nodes must not fail the preview, which lists them below.
     let request = ResumeClusterRequest {
         validate_only: true,
         ignore_missing_nodes: true,
@@ -164,6 +174,8 @@ async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::
     Ok(())
 }
 
+/// Waits until a cluster on hold has a leader, and every node has reported what it runs. Reaching
+/// `REPORT_TIMEOUT` is no error, because some nodes may be gone for good.
 async fn wait_for_reports(client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let mut waiting = Spinner::new(out);
     let started = Instant::now();

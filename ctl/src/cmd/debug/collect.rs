@@ -131,7 +131,7 @@ impl<'a> BundleCollector<'a> {
 
     /// Adds the cluster status, the object lists, `describe` output and task logs to the support
     /// bundle, using the scheduler API.
-    async fn cluster(&mut self, clients: &Clients, logs: bool) -> Result<()> {
+    async fn cluster(&mut self, clients: &Clients, with_task_logs: bool) -> Result<()> {
         self.show_progress("fetching the scheduler status");
         let status = match status(&clients.normal).await {
             Ok(status) => Some(status),
@@ -146,13 +146,15 @@ impl<'a> BundleCollector<'a> {
             }
         };
         self.version(status.as_ref().map(|status| status.version.as_str()))?;
+
+        // Everything below is rendered from these lists, so they are redacted first.
         self.fetch_lists(clients).await;
         self.redact_lists();
         self.add_status(status.as_ref())?;
         self.add_lists()?;
         self.describe()?;
 
-        if logs { self.task_logs(&clients.normal).await } else { Ok(()) }
+        if with_task_logs { self.task_logs(&clients.normal).await } else { Ok(()) }
     }
 
     /// Adds the client and server versions to the support bundle. This file doesn't count toward
@@ -206,12 +208,13 @@ impl<'a> BundleCollector<'a> {
         Ok(())
     }
 
+    /// Adds the `describe` output of the failed and unfinished objects, up to a limit per kind.
     fn describe(&mut self) -> Result<()> {
         let mut texts = Vec::new();
-        let mut too_many = 0;
+        let mut skipped = 0;
         for (kind, objects) in &self.lists {
             let (chosen, left_out) = objects_to_describe(objects);
-            too_many += left_out;
+            skipped += left_out;
             for object in chosen {
                 let name =
                     format!("describe/{}-{}.txt", kind.singular(), file_name(&object.name()));
@@ -224,11 +227,11 @@ impl<'a> BundleCollector<'a> {
             self.add(&name, text.as_bytes())?;
         }
 
-        if too_many > 0 {
+        if skipped > 0 {
             self.record_missing(
                 "describe/",
                 format_args!(
-                    "skipped {too_many} objects (limit: {MAX_DESCRIBED_PER_KIND} per kind)"
+                    "skipped {skipped} objects (limit: {MAX_DESCRIBED_PER_KIND} per kind)"
                 ),
             );
         }
@@ -241,6 +244,7 @@ impl<'a> BundleCollector<'a> {
         whole.kind().info().related.iter().map(|&kind| (kind, latest(kind))).collect()
     }
 
+    /// Adds the logs of at most `MAX_TASK_LOGS` tasks, or none if they can't be redacted.
     async fn task_logs(&mut self, client: &Client) -> Result<()> {
         // Without the workloads, the values to redact are unknown.
         if self.list(ObjectKind::Workload).is_none() {
@@ -273,6 +277,7 @@ impl<'a> BundleCollector<'a> {
             }
         };
 
+        // Unlike task logs, these are included even if the values to redact are unknown.
         if !logs.is_empty() && self.list(ObjectKind::Workload).is_none() {
             self.record_missing(
                 "daemons/",
@@ -287,8 +292,8 @@ impl<'a> BundleCollector<'a> {
                 .with_context(|| path.display().to_string())
             {
                 Ok(text) => {
-                    let clean = self.secrets.redact(&text);
-                    self.add(&format!("daemons/{name}.log"), &clean)?;
+                    let redacted = self.secrets.redact(&text);
+                    self.add(&format!("daemons/{name}.log"), &redacted)?;
                     self.parts.daemon_logs += 1;
                 }
                 Err(error) => self

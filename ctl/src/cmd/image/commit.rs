@@ -50,20 +50,24 @@ pub(super) async fn run(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let wanted = args.container.resolve(client).await?;
-    let task = &wanted.task;
-    let found: Task = client.get(task).await?;
-    let pauses = found.phase() == TaskPhase::Running && !found.pause_requested && !args.no_pause;
-    let made = unless_interrupted(async {
-        if pauses {
+    let container = args.container.resolve(client).await?;
+    let task = &container.task;
+    let current: Task = client.get(task).await?;
+
+    // Pausing keeps the files consistent. A task that the user has paused must stay paused
+    // afterwards, so it is left alone.
+    let must_pause =
+        current.phase() == TaskPhase::Running && !current.pause_requested && !args.no_pause;
+    let committed = unless_interrupted(async {
+        if must_pause {
             set_paused(client, task, true, out).await?;
         }
-        commit(args, &wanted, client, out).await
+        commit(args, &container, client, out).await
     })
     .await;
 
     // Unpause even after an error or Ctrl-C.
-    let unpaused = if pauses {
+    let unpaused = if must_pause {
         unless_interrupted(set_paused(client, task, false, out)).await.map(drop)
     } else {
         Ok(())
@@ -72,18 +76,19 @@ pub(super) async fn run(
         format!("{task} may still be paused; try `clusterctl unpause {}`", explicit(&task))
     })?;
 
-    let Some(image) = made? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
+    let Some(image) = committed? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
     super::report(out, vec![image], "committed", args.output)?;
     Ok(ExitCode::SUCCESS)
 }
 
+/// Has the container's node create the image, and returns it.
 async fn commit(
     args: &Args,
-    wanted: &ContainerRef,
+    source: &ContainerRef,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<Image> {
-    let ContainerRef { task, container } = wanted.clone();
+    let ContainerRef { task, container } = source.clone();
     let mut waiting = Spinner::new(out);
     waiting.set_message(out, format!("task/{task}: archiving changed files"));
 
@@ -96,5 +101,7 @@ async fn commit(
         validate_only: false,
     };
     let call = async |channel| containers(channel).commit_image(request.clone()).await;
+
+    // There is no timeout per attempt, because archiving the files can take long.
     Ok(client.call_with(RetryPolicy::FailFast, None, call).await?)
 }

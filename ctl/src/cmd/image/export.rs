@@ -52,9 +52,10 @@ pub(super) async fn run(
             .map(|_| ExitCode::SUCCESS);
     };
 
-    let is_other = path.symlink_metadata().is_ok_and(|there| !there.is_file());
+    // The final rename would replace a symbolic link or a device, instead of writing to it.
+    let is_special = path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
     anyhow::ensure!(
-        !is_other,
+        !is_special,
         "{} is not a regular file; specify one, or omit -o to write to stdout",
         path.display()
     );

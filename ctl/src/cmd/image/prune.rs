@@ -34,8 +34,9 @@ pub(super) struct Args {
 
 /// Runs `clusterctl image prune`. The schedulers decide whether each image is in use.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    // Without `--force`, the command lists what it would delete, and then fails.
     let validate_only = args.dry_run || !args.force;
-    let mut found = false;
+    let mut found_unused = false;
     let images = client.list::<Image>(&Selection::default()).await?;
     // Images referenced by digest are garbage-collected automatically.
     for name in images.iter().map(Image::name).filter(|name| !name.contains('@')) {
@@ -59,12 +60,12 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
                     deleted?.name(),
                     dry_suffix(validate_only)
                 ))?;
-                found = true;
+                found_unused = true;
             }
         }
     }
 
-    if !found {
+    if !found_unused {
         out.note("No unused images found.");
     } else if !args.force && !args.dry_run {
         bail_usage!("no images were deleted; use --force to delete the images listed above");

@@ -59,12 +59,14 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
         ingress: Mutex::default(),
     });
 
-    let mut open = BTreeMap::new();
+    // The listeners outlive a failed watch, so that forwarding continues meanwhile.
+    let mut listeners = BTreeMap::new();
     loop {
         // There is no scheduler socket yet while the cluster is starting.
         let sockets = sockets(&layout.dir);
         if !sockets.is_empty()
-            && let Err(error) = follow(&Client::with_sockets(&sockets)?, &dialer, &mut open).await
+            && let Err(error) =
+                follow(&Client::with_sockets(&sockets)?, &dialer, &mut listeners).await
         {
             eprintln!("failed to watch workloads for published ports: {error:#}");
         }
@@ -72,36 +74,39 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     }
 }
 
-/// Watches workloads, and starts or stops listeners to match their published ports.
+/// Watches the workloads and the ingress's task, and starts or stops `listeners` to match their
+/// ports. Returns only if a watch fails.
 async fn follow(
     client: &Client,
     dialer: &Arc<NodeDialer>,
-    open: &mut BTreeMap<u16, JoinHandle<()>>,
+    listeners: &mut BTreeMap<u16, JoinHandle<()>>,
 ) -> Result<()> {
     let mut workloads = client.watch::<Workload>(Selection::default()).await?;
-    let mut published: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
-    let ingress = Selection::filter(format!("workload={}", dray_model::ingress::WORKLOAD));
-    let mut ingress = client.watch::<Task>(ingress).await?;
+    let mut ports_by_workload: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
+    let selection = Selection::filter(format!("workload={}", dray_model::ingress::WORKLOAD));
+    let mut ingress_tasks = client.watch::<Task>(selection).await?;
     loop {
         // Cancel-safe: `next` holds no change across an await.
         tokio::select! {
             change = workloads.next() => match change? {
                 WatchEvent::Updated(workload) =>
-                    drop(published.insert(workload.name().into(), ports(&workload))),
-                WatchEvent::Removed(workload) => drop(published.remove(workload.name())),
-                WatchEvent::Restarted => published.clear(),
+                    drop(ports_by_workload.insert(workload.name().into(), ports(&workload))),
+                WatchEvent::Removed(workload) => drop(ports_by_workload.remove(workload.name())),
+                WatchEvent::Restarted => ports_by_workload.clear(),
                 WatchEvent::Synced => {}
             },
-            change = ingress.next() => match change? {
+            change = ingress_tasks.next() => match change? {
                 WatchEvent::Updated(task) => *dialer.ingress() = task.floating_ip.parse().ok(),
                 WatchEvent::Removed(_) | WatchEvent::Restarted => *dialer.ingress() = None,
                 WatchEvent::Synced => {}
             },
         }
 
-        let mut wanted: BTreeSet<u16> = published.values().flatten().copied().collect();
+        let mut wanted: BTreeSet<u16> = ports_by_workload.values().flatten().copied().collect();
+        // An ingress with a floating IP publishes no ports, so its standard ports are added.
         wanted.extend(dialer.ingress().iter().flat_map(|_| INGRESS_PORTS));
-        open.retain(|port, serving| {
+        // A listener that has failed is dropped too, so that it is started again below.
+        listeners.retain(|port, serving| {
             let stays = wanted.contains(port) && !serving.is_finished();
             if !stays {
                 serving.abort();
@@ -110,7 +115,7 @@ async fn follow(
         });
 
         for port in wanted {
-            open.entry(port).or_insert_with(|| tokio::spawn(serve(port, dialer.clone())));
+            listeners.entry(port).or_insert_with(|| tokio::spawn(serve(port, dialer.clone())));
         }
     }
 }
@@ -129,6 +134,8 @@ fn ports(workload: &Workload) -> BTreeSet<u16> {
         .collect()
 }
 
+/// Listens on `localhost:port` as soon as that is free, and forwards each connection to the
+/// cluster.
 async fn serve(port: u16, dialer: Arc<NodeDialer>) {
     let listener = loop {
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
@@ -146,7 +153,7 @@ async fn serve(port: u16, dialer: Arc<NodeDialer>) {
             let dialled = tokio::task::spawn_blocking(move || dialer.dial(port)).await;
             match dialled.map_err(anyhow::Error::from).and_then(|dialled| dialled) {
                 // Ignore errors: either side may close the connection at any time.
-                Ok(mut inside) => drop(copy_bidirectional(&mut stream, &mut inside).await),
+                Ok(mut upstream) => drop(copy_bidirectional(&mut stream, &mut upstream).await),
                 Err(error) => eprintln!("failed to forward port {port}: {error:#}"),
             }
         });

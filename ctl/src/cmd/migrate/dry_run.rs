@@ -74,17 +74,19 @@ fn is_blocked(response: &PreflightMigrationResponse) -> bool {
     response.findings.iter().any(|finding| finding.severity() == Severity::Blocker)
 }
 
+/// Prints whether one task can be migrated, with the parameters, the cost and the findings.
 fn show(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Result<()> {
+    // The target is empty if no node can take the task.
     let to =
         if response.target.is_empty() { String::new() } else { format!(" to {}", response.target) };
-    let could = if is_blocked(response) { "cannot be migrated" } else { "can be migrated" };
-    out.line(format_args!("{} {could} from {}{to} (dry run)", response.task, response.source))?;
-    if let Some(agreed) = &response.params {
-        out.line(format_args!("  {}", format_params(agreed)))?;
+    let verdict = if is_blocked(response) { "cannot be migrated" } else { "can be migrated" };
+    out.line(format_args!("{} {verdict} from {}{to} (dry run)", response.task, response.source))?;
+    if let Some(params) = &response.params {
+        out.line(format_args!("  {}", format_params(params)))?;
     }
 
-    let agreed = response.params.unwrap_or_default();
-    for line in response.estimate.iter().flat_map(|estimate| costs(estimate, &agreed)) {
+    let params = response.params.unwrap_or_default();
+    for line in response.estimate.iter().flat_map(|estimate| costs(estimate, &params)) {
         out.line(format_args!("  {line}"))?;
     }
 
@@ -99,7 +101,7 @@ fn show(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Res
     Ok(())
 }
 
-/// Formats the known parts of a migration's cost estimate, one per line.
+/// Formats the known parts of a migration's cost estimate, one per line. Zero means unknown.
 fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> {
     let mut lines = vec![format!(
         "{} with {} of memory, {} of files",

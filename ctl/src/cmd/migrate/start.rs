@@ -33,14 +33,14 @@ pub(super) async fn start_migrations(
     }
 
     let mut started = StartedMigrations::default();
-    for (at, task) in tasks.iter().enumerate() {
+    for (index, task) in tasks.iter().enumerate() {
         match create(args, task, target, client).await {
             Ok(migration) => started.migrations.push(migration),
             Err(error @ CallError::Refused(_)) if tasks.len() > 1 => started.refuse(task, &error),
             Err(error) if started.migrations.is_empty() => return Err(error.into()),
             // No scheduler responded, so the remaining requests would time out too.
             Err(error) => {
-                for task in tasks[at..].iter() {
+                for task in tasks[index..].iter() {
                     started.refuse(task, &error);
                 }
                 break;

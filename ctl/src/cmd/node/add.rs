@@ -75,6 +75,8 @@ pub(crate) struct Args {
     ssh: SshFlags,
 }
 
+/// Installs Dray on a machine and joins it as a node. The machine also becomes a scheduler if
+/// `--scheduler` is given, if it was one before, or if it is new and the cluster has too few.
 pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<()> {
     let client = &connection.client()?;
     let status = cluster_status::best_status(client).await?.1;
@@ -87,12 +89,17 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     }
 
     machine.prepare(&args.install, out).await?;
-    let before = client.list::<Node>(&Selection::default()).await?;
-    let token =
+
+    // Joining may change an existing node's address, and its scheduler is found by the old one.
+    let nodes_before = client.list::<Node>(&Selection::default()).await?;
+    let token_request =
         args.labels.request(JoinTokenKind::Node, args.settings.name.as_ref().map(NodeName::as_str));
-    let name =
-        step(out, format!("joining {machine}"), join(&args.settings, &machine, token, client))
-            .await?;
+    let name = step(
+        out,
+        format!("joining {machine}"),
+        join(&args.settings, &machine, token_request, client),
+    )
+    .await?;
     let node =
         step(out, format!("waiting for node/{name}"), wait_until_ready(&name, client)).await?;
     out.line(format_args!("node/{name} is ready at {}", node.underlay_ip))?;
@@ -108,11 +115,25 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         return Ok(());
     }
 
-    let former =
-        before.iter().find(|old| old.name() == name).and_then(|old| scheduler_at(&status, old));
+    let former_scheduler = nodes_before
+        .iter()
+        .find(|old| old.name() == name)
+        .and_then(|old| scheduler_at(&status, old));
+
+    // A node that an interrupted command has just added is still new when that is repeated.
     let is_new = unix_ms().saturating_sub(node.metadata().created_at.ms()) < NEW_NODE_MS;
-    if args.scheduler || former.is_some() || (is_new && status.schedulers.len() < SCHEDULERS) {
-        add_scheduler(args, (&machine, &node), former.map(|one| one.id), connection, out).await?;
+    if args.scheduler
+        || former_scheduler.is_some()
+        || (is_new && status.schedulers.len() < SCHEDULERS)
+    {
+        add_scheduler(
+            args,
+            (&machine, &node),
+            former_scheduler.map(|scheduler| scheduler.id),
+            connection,
+            out,
+        )
+        .await?;
     } else if status.schedulers.len() < SCHEDULERS {
         out.note(format_args!(
             "The cluster has fewer than {SCHEDULERS} schedulers; --scheduler adds one on this \
@@ -158,9 +179,8 @@ async fn join(
     with_token(client, token, join).await
 }
 
-/// Waits until an existing node claims the address that the admin has given, and nothing else.
-/// Approves that once the node has gone silent at its old address, which the original of a cloned
-/// machine doesn't.
+/// Approves the new `address` of the existing node `name`, and does nothing unless both are given.
+/// Waits until the node claims that address and nothing else, which may be never.
 async fn approve_address(
     name: Option<&str>,
     address: Option<Ipv4Addr>,
@@ -174,16 +194,18 @@ async fn approve_address(
         }
     };
 
+    // A clone of the node's machine would claim a new address too. The original would then stay
+    // ready at the old one, whereas a machine that has really moved goes silent there.
     let silence = client.wait(name, |node: Option<&Node>| {
         if node.is_some_and(is_ready) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    let Ok(silent) = tokio::time::timeout(SILENCE_TIMEOUT, silence).await else {
+    let Ok(watched) = tokio::time::timeout(SILENCE_TIMEOUT, silence).await else {
         bail!(
             "node/{name} still runs at its old address; if this machine is a clone, run \
              `clusterctl leave` on it first"
         );
     };
-    silent?;
+    watched?;
 
     super::approve(client, ApproveNodeRequest { name: name.into(), claims, validate_only: false })
         .await
@@ -196,47 +218,55 @@ fn claims_only_address(node: &UnapprovedNode, address: Ipv4Addr) -> bool {
         && !node.labels_or_capacity
 }
 
-/// `former` is the scheduler that the cluster has at the node's last address.
+/// Makes a node's machine a scheduler, unless it already is a working one. `former_id` is the
+/// scheduler that the cluster has at the node's last address.
 async fn add_scheduler(
     args: &Args,
     (machine, node): (&Machine, &Node),
-    former: Option<u64>,
+    former_id: Option<u64>,
     connection: &Connection,
     out: &mut Printer,
 ) -> Result<()> {
     let client = &connection.client()?;
-    let own = machine.scheduler_id();
+    let id_on_machine = machine.scheduler_id();
     let status = cluster_status::best_status(client).await?.1;
-    let former = status.schedulers.iter().find(|one| Some(one.id) == former);
-    if let Some(member) = former.filter(|one| one.cluster_id == status.cluster_id && !one.learner) {
+    let former = status.schedulers.iter().find(|scheduler| Some(scheduler.id) == former_id);
+
+    // There is nothing to add if the former scheduler has this cluster's data, and votes.
+    if let Some(member) =
+        former.filter(|scheduler| scheduler.cluster_id == status.cluster_id && !scheduler.learner)
+    {
         out.line(format_args!("scheduler/{} is ready at {}", member.id, member.address))?;
         return membership::update_contexts(&status, connection, out);
     }
 
-    if let Some(id) = own.filter(|id| status.removed_schedulers.contains(id)) {
+    if let Some(id) = id_on_machine.filter(|id| status.removed_schedulers.contains(id)) {
         bail!(
             "{machine} has the data of scheduler {id}, which was removed; to make it a scheduler \
              again, run `clusterctl leave --only scheduler --yes` on it, and repeat this command"
         );
     }
 
-    if own.is_none()
+    // The machine has lost its scheduler, as after a reinstallation, so a new one replaces it.
+    if id_on_machine.is_none()
         && let Some(gone) = former
     {
         membership::remove(gone.id, false, connection, out).await?;
     }
 
-    let token = args.labels.request(JoinTokenKind::Scheduler, Some(node.name()));
+    let token_request = args.labels.request(JoinTokenKind::Scheduler, Some(node.name()));
     step(
         out,
         format!("starting a scheduler on {machine}"),
-        join(&args.settings, machine, token, client),
+        join(&args.settings, machine, token_request, client),
     )
     .await?;
 
     let status = cluster_status::best_status(client).await?.1;
+
+    // The scheduler may be listed at another address than the node. Its ID then identifies it.
     let added = scheduler_at(&status, node)
-        .or_else(|| status.schedulers.iter().find(|one| Some(one.id) == own));
+        .or_else(|| status.schedulers.iter().find(|scheduler| Some(scheduler.id) == id_on_machine));
     let added =
         added.with_context(|| format!("no scheduler is at the address of node/{}", node.name()))?;
     membership::finish_adding(added.id, connection, out).await

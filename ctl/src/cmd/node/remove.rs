@@ -54,10 +54,15 @@ pub(crate) struct Args {
     ssh: SshFlags,
 }
 
+/// Drains and deletes a node, removes its scheduler, and erases Dray from its machine. Without
+/// `--force`, stops before any task or data would be lost.
 pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<()> {
     let client = &connection.client()?;
     let status = cluster_status::best_status(client).await?.1;
     let name = &args.node;
+
+    // The node may be gone already, if an earlier attempt stopped before erasing the machine. With
+    // `--no-ssh` there is no machine to erase, so an unknown node is an error.
     let node =
         if args.no_ssh { Some(client.get(name).await?) } else { client.find::<Node>(name).await? };
 
@@ -67,7 +72,9 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         Some(open(args, name, node.as_ref(), &status.cluster_id).await?)
     };
 
-    let scheduler = node.as_ref().and_then(|node| scheduler_at(&status, node)).map(|one| one.id);
+    // A dry run checks that the machine's scheduler can be removed, before anything is changed.
+    let scheduler =
+        node.as_ref().and_then(|node| scheduler_at(&status, node)).map(|member| member.id);
     if let Some(id) = scheduler {
         membership::request_removal(id, true, client).await?;
     }
@@ -99,9 +106,11 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
 
     match &machine {
         Some(machine) => {
+            // Erasing would destroy a scheduler that is still a member. It isn't removed
+            // automatically, because a compromised machine could name any scheduler.
             if let Some(id) = machine.scheduler_id()
                 && Some(id) != scheduler
-                && status.schedulers.iter().any(|one| one.id == id)
+                && status.schedulers.iter().any(|member| member.id == id)
             {
                 bail!(
                     "{machine} says that it is scheduler {id}; if so, run `clusterctl scheduler \
@@ -150,9 +159,14 @@ async fn open(args: &Args, name: &str, node: Option<&Node>, cluster_id: &str) ->
 async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) -> Result<()> {
     let name = node.name();
     let force = args.force;
+
+    // The node's deletion has already been accepted, for example in an earlier attempt.
     if node.deleting {
         return Ok(());
     }
+
+    // A node that is off or not ready can't be drained, so only check, with a dry run, that the
+    // cluster would accept its deletion.
     if args.no_ssh || !is_ready(node) {
         return request_deletion(name, force, true, client).await;
     }
@@ -167,12 +181,13 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
         "node/{name} wasn't removed; --force stops its remaining tasks"
     );
 
-    let left = if force { Vec::new() } else { only_on(name, client).await? };
+    // A drain moves only tasks, so the node may still have the last copy of some data.
+    let would_lose = if force { Vec::new() } else { only_on(name, client).await? };
     ensure!(
-        left.is_empty(),
+        would_lose.is_empty(),
         "node/{name} wasn't removed, because no other ready node has {}; move volumes with \
          `clusterctl volume move`, wait for the rest to be copied, or delete them",
-        left.join(", ")
+        would_lose.join(", ")
     );
 
     Ok(())
@@ -180,23 +195,24 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
 
 /// Returns the volumes, checkpoints and images that the cluster would lose with a node.
 async fn only_on(name: &str, client: &Client) -> Result<Vec<String>> {
-    let all = &Selection::default();
-    let nodes = client.list::<Node>(all).await?;
-    let ready: Vec<&str> = nodes.iter().filter(|one| is_ready(one)).map(|one| one.name()).collect();
+    let everything = &Selection::default();
+    let nodes = client.list::<Node>(everything).await?;
+    let ready: Vec<&str> =
+        nodes.iter().filter(|node| is_ready(node)).map(|node| node.name()).collect();
     let mut lost = Vec::new();
-    for volume in client.list::<Volume>(all).await? {
+    for volume in client.list::<Volume>(everything).await? {
         if volume.node == name {
             lost.push(format!("volume/{}", volume.name()));
         }
     }
 
-    for checkpoint in client.list::<Checkpoint>(all).await? {
+    for checkpoint in client.list::<Checkpoint>(everything).await? {
         if is_last_holder(name, &checkpoint.holders, &ready) {
             lost.push(format!("checkpoint/{}", checkpoint.name()));
         }
     }
 
-    for image in client.list::<Image>(all).await? {
+    for image in client.list::<Image>(everything).await? {
         if is_last_holder(name, &image.nodes, &ready) {
             lost.push(format!("image/{}", image.name()));
         }

@@ -66,6 +66,7 @@ pub(super) async fn run(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
+    // An unset field keeps its current value, and empty quiet hours clear them.
     let mode = args.mode.map_or(BalancerMode::Unspecified as i32, |mode| mode as i32);
     let quiet_hours = args
         .quiet_hours
@@ -78,6 +79,8 @@ pub(super) async fn run(
         quiet_hours,
         ..Default::default()
     };
+
+    // If no flag changes anything, there is no request, and the settings are only read.
     let request = (change != ConfigureBalancerRequest::default())
         .then(|| ConfigureBalancerRequest { request_id: request_id(), ..change });
 

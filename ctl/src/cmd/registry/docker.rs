@@ -32,6 +32,9 @@ fn find_in_file(file: &Path, host: &str) -> Result<(String, String)> {
     find(&config, host, run_credential_helper)
 }
 
+/// Returns the username and password for `host` from Docker's `config.json`. As in Docker, the
+/// registry's own credential helper comes first, then the default helper, then the `auths` entry.
+/// `run_helper` takes a helper's name and the registry's key.
 fn find(
     config: &Value,
     host: &str,
@@ -42,6 +45,7 @@ fn find(
     if let Some(helper) = helper.filter(|name| !name.is_empty()) {
         let response = run_helper(helper, key)?;
         let username = response_field(&response, "Username")?;
+        // A helper returns this username if the secret is an identity token.
         ensure!(username != "<token>", "identity tokens are not supported; log in with --username");
 
         return Ok((username.into(), response_field(&response, "Secret")?.into()));

@@ -60,6 +60,8 @@ pub(super) fn parse_port(text: &str) -> Result<Port, &'static str> {
 
     let published = if published.is_empty() { target } else { published };
     let parts = (host_ip, published.parse::<u16>(), target.parse::<u16>());
+
+    // The host IP must be empty, and neither port may be 0.
     let ("", Ok(publish @ 1..), Ok(port @ 1..)) = parts else {
         return Err(
             "must be PORT or NODE_PORT:PORT, each from 1 to 65535; a port is published on \

@@ -136,24 +136,27 @@ fn read_stdin(prompt: &str) -> Result<Vec<u8>> {
 /// Prompts for a line with echo disabled. Ctrl-C ends the line instead of raising SIGINT, so the
 /// terminal is always restored.
 fn prompt_hidden(prompt: &str) -> Result<Vec<u8>> {
-    let before = tcgetattr(stdin())?;
-    let mut silent = before.clone();
-    silent.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
-    silent.control_chars[SpecialCharacterIndices::VEOL as usize] = CTRL_C;
-    tcsetattr(stdin(), SetArg::TCSANOW, &silent)?;
+    let original = tcgetattr(stdin())?;
+    let mut no_echo = original.clone();
+    no_echo.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
+    no_echo.control_chars[SpecialCharacterIndices::VEOL as usize] = CTRL_C;
+    tcsetattr(stdin(), SetArg::TCSANOW, &no_echo)?;
     eprint!("{prompt}: ");
 
     let mut line = vec![0; MAX_TTY_LINE_BYTES];
+
+    // Errors are returned only after the terminal is restored. Unread input means that several
+    // lines were pasted.
     let length = stdin().read(&mut line);
-    let unread = rustix::io::ioctl_fionread(stdin());
+    let unread_bytes = rustix::io::ioctl_fionread(stdin());
 
     // TCSAFLUSH discards any further pasted lines, so that they don't reach the shell.
-    tcsetattr(stdin(), SetArg::TCSAFLUSH, &before)?;
+    tcsetattr(stdin(), SetArg::TCSAFLUSH, &original)?;
     eprintln!();
     line.truncate(length?);
     ensure!(line.last() != Some(&CTRL_C), "interrupted");
     ensure!(
-        unread? == 0 && line.len() < MAX_TTY_LINE_BYTES,
+        unread_bytes? == 0 && line.len() < MAX_TTY_LINE_BYTES,
         "terminal input must be a single short line; use a pipe or --from-file instead"
     );
 

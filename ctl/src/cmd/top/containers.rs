@@ -104,22 +104,27 @@ pub(super) async fn run(
     }
 
     let sample = async |channel| containers(channel).list_container_stats(request.clone()).await;
-    let mut before = client.call(sample).await?;
+    let mut previous = client.call(sample).await?;
     loop {
         tokio::time::sleep(STATS_INTERVAL).await;
-        let now = client.call(sample).await?;
-        let mut views = views(&before.items, &now.items);
+        let current = client.call(sample).await?;
+        let mut views = views(&previous.items, &current.items);
+        // Tasks that the user has named are shown whatever their namespace.
         views.retain(|view| !args.names.is_empty() || scope.contains(view.task));
         show(args, &views, scope, out)?;
-        for warning in now.warnings.iter() {
+        for warning in current.warnings.iter() {
             out.warning(format_args!("statistics are missing for some tasks: {warning}"))
         }
 
         if !args.watch {
-            return Ok(if now.warnings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+            return Ok(if current.warnings.is_empty() {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            });
         }
 
-        before = now;
+        previous = current;
     }
 }
 
@@ -152,6 +157,8 @@ fn views<'a>(
 }
 
 impl<'a> ContainerStatsView<'a> {
+    /// Builds the view of a container's latest sample. Percentages are rates, so they are `None`
+    /// without an earlier sample.
     fn of(before: Option<&ContainerStats>, now: &'a ContainerStats) -> ContainerStatsView<'a> {
         let percent = |counter_us: Counter| percent_of_time(before?, now, counter_us);
 

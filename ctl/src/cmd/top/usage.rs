@@ -43,18 +43,21 @@ pub(super) async fn tasks(
     output: ReportFormat,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
+    // An unknown workload should be an error, and not an empty list.
     if let Some(name) = workload {
         object::get(client, ObjectKind::Workload, name).await?;
     }
 
-    let mut all = fetch_task_usage(client, workload.unwrap_or_default(), None).await?;
-    all.retain(|task| workload.is_some() || scope.contains(&task.task));
+    let mut usage = fetch_task_usage(client, workload.unwrap_or_default(), None).await?;
+
+    // A workload that the user has named is shown whatever its namespace.
+    usage.retain(|task| workload.is_some() || scope.contains(&task.task));
     match output {
-        ReportFormat::Table if all.is_empty() => {
+        ReportFormat::Table if usage.is_empty() => {
             out.note("no task metrics available yet; they appear a few seconds after a task starts")
         }
-        ReportFormat::Table => out.bytes(task_table(&all, scope).as_bytes())?,
-        ReportFormat::Json => out.json(&Json::of(&ListTaskUsageResponse { items: all }))?,
+        ReportFormat::Table => out.bytes(task_table(&usage, scope).as_bytes())?,
+        ReportFormat::Json => out.json(&Json::of(&ListTaskUsageResponse { items: usage }))?,
     }
 
     Ok(())

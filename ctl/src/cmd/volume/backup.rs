@@ -133,8 +133,8 @@ pub(super) async fn backup(
     if !args.output.is_human_readable() {
         out.objects(&[Object::BackupSchedule(schedule)], style(args.output), true)?;
     } else if args.wait.is_enabled() {
-        for one in tasks(&schedule).filter(|one| one.last_success_at.is_some()) {
-            out.line(format_args!("task/{} backed up", one.task))?;
+        for status in tasks(&schedule).filter(|status| status.last_success_at.is_some()) {
+            out.line(format_args!("task/{} backed up", status.task))?;
         }
     } else {
         out.line(format_args!("backupschedule/{name} started"))?;
@@ -143,6 +143,8 @@ pub(super) async fn backup(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Shows the progress of a backup schedule's current run, and returns the schedule once that has
+/// completed.
 async fn wait_for_run(
     client: &Client,
     name: &str,
@@ -156,16 +158,16 @@ async fn wait_for_run(
         let schedule = schedules.objects.get(name);
         let schedule = schedule.with_context(|| format!("backupschedule/{name} was deleted"))?;
         let condition = schedule.condition(RUN_COMPLETED).context("the schedule has no status")?;
-        let missing = match Verdict::from(condition) {
+        let pending_reason = match Verdict::from(condition) {
             Verdict::Met(_) => return Ok(schedule.clone()),
             Verdict::Failed(why) => bail!("failed to back up {why}"),
-            Verdict::Pending(missing) => missing,
+            Verdict::Pending(pending_reason) => pending_reason,
         };
 
-        let running = tasks(schedule).find(|one| one.read_bytes > 0);
-        let progress =
-            running.map(|one| format!("backing up {}: {} read", one.task, bytes(one.read_bytes)));
-        spinner.set_message(out, progress.unwrap_or(missing));
+        let running = tasks(schedule).find(|status| status.read_bytes > 0);
+        let progress = running
+            .map(|status| format!("backing up {}: {} read", status.task, bytes(status.read_bytes)));
+        spinner.set_message(out, progress.unwrap_or(pending_reason));
         schedules.changed().await?;
     }
 }
@@ -180,22 +182,24 @@ pub(super) async fn list(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let all = fetch_backups(client, &args.schedule).await?;
+    let backups = fetch_backups(client, &args.schedule).await?;
     match args.output {
-        Format::Data(encoding) => return out.data(encoding, &encoding.adapt(Json::of(&all))),
-        Format::Name => all.items.iter().try_for_each(|backup| out.line(&backup.id))?,
-        Format::Table | Format::Wide if all.items.is_empty() => {
-            let own = namespace::of(&args.schedule);
-            out.note(format_args!("the repository has no backups of the namespace {own}"));
+        Format::Data(encoding) => return out.data(encoding, &encoding.adapt(Json::of(&backups))),
+        Format::Name => backups.items.iter().try_for_each(|backup| out.line(&backup.id))?,
+        Format::Table | Format::Wide if backups.items.is_empty() => {
+            let schedule_namespace = namespace::of(&args.schedule);
+            out.note(format_args!(
+                "the repository has no backups of the namespace {schedule_namespace}"
+            ));
         }
         Format::Table | Format::Wide => {
             let heading = ["ID", "TAKEN", "VOLUMES", "VOLUMES CREATED"];
-            out.table(&heading, all.items.iter().map(row))?;
+            out.table(&heading, backups.items.iter().map(row))?;
         }
     }
 
-    if !all.other_namespaces.is_empty() {
-        let others = all.other_namespaces.join(", ");
+    if !backups.other_namespaces.is_empty() {
+        let others = backups.other_namespaces.join(", ");
         out.note(format_args!("a schedule in one of these namespaces would list more: {others}"));
     }
 
@@ -243,12 +247,17 @@ pub(super) async fn restore(
     current_namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let source = namespace::of(&args.name);
-    if args.restore_as.is_none() && ![source, namespace::DEFAULT].contains(&current_namespace) {
+    let source_namespace = namespace::of(&args.name);
+
+    // Without `--as`, the volumes go back to the backup's namespace. A user who has selected
+    // another namespace probably expects them there.
+    if args.restore_as.is_none()
+        && ![source_namespace, namespace::DEFAULT].contains(&current_namespace)
+    {
         let short = namespace::short(&args.name);
         bail_usage!(
-            "the backup is from the namespace {source}; add `--as {short}` to restore it into \
-             {current_namespace}, or use `-n {source}`"
+            "the backup is from the namespace {source_namespace}; add `--as {short}` to restore \
+             it into {current_namespace}, or use `-n {source_namespace}`"
         );
     }
 
@@ -309,11 +318,13 @@ async fn follow_restore(
             }
             Err(status) => return Err(CallError::from(status).into()),
         };
+        // Only a dry run ends the stream without a message that has the volumes.
         let Some(response) = response else {
             ensure!(request.validate_only, "the scheduler returned no volume");
             return Ok(RestoreVolumeResponse { backup, ..Default::default() });
         };
 
+        // The first message names the backup, the last has the volumes, and the rest are progress.
         if let Some(selected) = response.backup {
             let taken = rfc3339(selected.taken_at.ms());
             let dry = dry_suffix(request.validate_only);

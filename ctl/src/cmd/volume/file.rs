@@ -79,18 +79,21 @@ pub(super) fn print_imported(
         out.line(format_args!("volume/{} created on {}", volume.name(), volume.node))?;
     }
 
+    // If a name was taken, all volumes got the same numeric suffix, so checking the first is
+    // enough.
     let renamed = volumes.first().map(Volume::name).filter(|name| *name != requested);
-    // A dot before the slash starts the namespace, and one after it the suffix.
+    // Split off that suffix, as in `db-0.shop/data.1`. A dot before the slash is no suffix: it
+    // starts the namespace.
     let unsuffixed =
         renamed.and_then(|name| name.rsplit_once('.')).filter(|(wanted, _)| wanted.contains('/'));
     if let Some((name, (wanted, _))) = renamed.zip(unsuffixed) {
         let [name, wanted] =
             [name, wanted].map(|name| dray_model::namespace::absolute(name, namespace));
-        let others =
+        let attach_note =
             if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
         out.note(format_args!(
             "the name {wanted} was not available; to use the new volume, scale the workload to 0 \
-             and run `clusterctl volume attach {name} {wanted}`{others}"
+             and run `clusterctl volume attach {name} {wanted}`{attach_note}"
         ));
     }
 
@@ -152,7 +155,8 @@ where
 }
 
 /// Builds the gRPC request stream that imports a volume: the name, followed by the data. A read
-/// error truncates the stream, which the receiving node detects.
+/// error truncates the stream, which the receiving node detects. The input is taken only when the
+/// first chunk is needed, so an attempt that fails before that can be retried.
 fn messages<R>(
     name: String,
     from: TakeOnce<R>,
@@ -165,10 +169,10 @@ where
         let taken = reader.or_else(|| from.lock().unwrap_or_else(PoisonError::into_inner).take());
         async move {
             let mut reader = taken?;
-            let mut piece = vec![0; CHUNK_BYTES];
-            let count = reader.read(&mut piece).await.ok().filter(|count| *count > 0)?;
-            piece.truncate(count);
-            Some((request(Message::Chunk(piece.into())), Some(reader)))
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let count = reader.read(&mut chunk).await.ok().filter(|count| *count > 0)?;
+            chunk.truncate(count);
+            Some((request(Message::Chunk(chunk.into())), Some(reader)))
         }
     });
 

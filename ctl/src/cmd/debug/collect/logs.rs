@@ -31,15 +31,15 @@ struct LogSource<'t> {
 
 /// Collects the logs of `tasks` in order, including the previous logs of restarted containers.
 pub(super) async fn collect(
-    to: &mut BundleCollector<'_>,
+    bundle: &mut BundleCollector<'_>,
     client: &Client,
     tasks: &[&Task],
 ) -> Result<()> {
     let started = Instant::now();
-    let mut silent = BTreeSet::new();
+    let mut unresponsive_nodes = BTreeSet::new();
     for (i, task) in tasks.iter().enumerate() {
         if started.elapsed() > LOG_COLLECTION_TIMEOUT {
-            to.record_missing(
+            bundle.record_missing(
                 "logs/",
                 format_args!(
                     "skipped the logs of {} tasks because log collection timed out",
@@ -49,18 +49,18 @@ pub(super) async fn collect(
             return Ok(());
         }
 
-        if silent.contains(&task.node) {
-            to.record_missing(
+        if unresponsive_nodes.contains(&task.node) {
+            bundle.record_missing(
                 format_args!("logs/{}.log", task.name()),
                 format_args!("skipped because {} did not respond to an earlier request", task.node),
             );
             continue;
         }
 
-        for wanted in logs_of(task) {
-            let node_responded = collect_one(to, client, &wanted).await?;
+        for source in logs_of(task) {
+            let node_responded = collect_one(bundle, client, &source).await?;
             if !node_responded {
-                silent.insert(task.node.clone());
+                unresponsive_nodes.insert(task.node.clone());
                 break;
             }
         }
@@ -84,18 +84,18 @@ fn logs_of(task: &Task) -> impl Iterator<Item = LogSource<'_>> {
 
 /// Adds one container log to the support bundle. Returns whether the task's node responded.
 async fn collect_one(
-    to: &mut BundleCollector<'_>,
+    bundle: &mut BundleCollector<'_>,
     client: &Client,
-    wanted: &LogSource<'_>,
+    source: &LogSource<'_>,
 ) -> Result<bool> {
-    let LogSource { task, container, previous } = *wanted;
-    let whose = if container.is_empty() {
+    let LogSource { task, container, previous } = *source;
+    let stem = if container.is_empty() {
         file_name(task.name())
     } else {
         format!("{}@{}", file_name(task.name()), file_name(container))
     };
-    let name = format!("logs/{whose}{}.log", if previous { ".previous" } else { "" });
-    to.show_progress(format_args!("reading the log of {}", task.name()));
+    let name = format!("logs/{stem}{}.log", if previous { ".previous" } else { "" });
+    bundle.show_progress(format_args!("reading the log of {}", task.name()));
 
     let request = LogsRequest {
         task: task.name().into(),
@@ -107,31 +107,34 @@ async fn collect_one(
 
     let mut tail = LogTail::new(MAX_LOG_BYTES);
     // Redact before truncating, so that no fragment of a value survives.
-    let mut keep = |line: LogLine| tail.push(to.secrets.redact(&format_line(&line)));
+    let mut keep = |line: LogLine| tail.push(bundle.secrets.redact(&format_line(&line)));
     let reading = read(client, request, &mut keep);
-    let ended = match client.wait_limit() {
+
+    // `None` means that the read has timed out.
+    let result = match client.wait_limit() {
         Some(limit) => tokio::time::timeout(limit, reading).await.ok(),
         None => Some(reading.await),
     };
 
-    let (whole, node_responded) = match &ended {
+    let (is_complete, node_responded) = match &result {
         Some(Ok(())) => (true, true),
-        // The previous container ran on another node.
+        // A previous log is missing if that container ran on another node, which is no error.
         Some(Err(error)) if previous && error.code() == Some(Code::NotFound) => return Ok(true),
         Some(Err(error)) => {
-            to.record_missing(&name, error);
+            bundle.record_missing(&name, error);
             (false, !is_unresponsive(error))
         }
         None => {
-            to.record_missing(&name, "timed out waiting for the task's node");
+            bundle.record_missing(&name, "timed out waiting for the task's node");
             (false, false)
         }
     };
 
+    // A complete log is added even if it is empty, and a partial one if it has any lines.
     let text = tail.text();
-    if whole || !text.is_empty() {
-        to.add(&name, &text)?;
-        to.parts.task_logs += 1;
+    if is_complete || !text.is_empty() {
+        bundle.add(&name, &text)?;
+        bundle.parts.task_logs += 1;
     }
 
     Ok(node_responded)
