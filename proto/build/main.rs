@@ -28,6 +28,7 @@ fn main() -> Result<()> {
     let public = files_in("dray/v1")?;
     let internal = files_in("dray/internal/v1")?;
 
+    // The public API's descriptors are embedded in the crate, with and without comments.
     for (name, has_comments) in [("descriptors", false), ("commented.descriptors", true)] {
         let mut compiler = protox::Compiler::new(["."])?;
         compiler.include_imports(true).include_source_info(has_comments).open_files(&public)?;
@@ -35,6 +36,7 @@ fn main() -> Result<()> {
         std::fs::write(out.join(name), compiler.encode_file_descriptor_set())?;
     }
 
+    // Generate the Rust code, for both the public and the internal API.
     let all = protox::compile(public.iter().chain(&internal), ["."])?;
     std::fs::write(out.join("kinds.rs"), kinds_macro(&all))?;
 
@@ -52,6 +54,7 @@ fn main() -> Result<()> {
             ".dray.internal.v1.Renewal",
             "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
         )
+        // These hold secrets, which must never appear in logs.
         .skip_debug([
             ".dray.v1.RegistrySettings",
             ".dray.v1.Secret",
@@ -80,26 +83,26 @@ fn kinds_macro(all: &FileDescriptorSet) -> String {
     let public = || all.file.iter().filter(|file| file.package() == "dray.v1");
     let has_conditions = |name: &str| {
         let mut messages = public().flat_map(|file| &file.message_type);
-        messages.any(|one| {
-            one.name() == name && one.field.iter().any(|field| field.name() == "conditions")
+        messages.any(|message| {
+            message.name() == name && message.field.iter().any(|field| field.name() == "conditions")
         })
     };
 
     let kinds = public().flat_map(|file| &file.service).filter_map(|service| {
         let kind = service.name().strip_suffix("Service")?;
         let plural = service.method.iter().find_map(|call| call.name().strip_prefix("Watch"))?;
-        let place = match (has_conditions(kind), has_conditions(&format!("{kind}Status"))) {
+        let conditions_in = match (has_conditions(kind), has_conditions(&format!("{kind}Status"))) {
             (true, _) => "object",
             (false, true) => "status",
             (false, false) => "none",
         };
 
-        let one = kind.to_snake_case();
-        let many = plural.to_snake_case();
+        let snake_kind = kind.to_snake_case();
+        let snake_plural = plural.to_snake_case();
         Some(format!(
-            "$define!({kind}, {place}, {one}_service_client::{kind}ServiceClient, \
-             get_{one}(Get{kind}Request), list_{many}(List{plural}Request), \
-             watch_{many}(Watch{plural}Request));"
+            "$define!({kind}, {conditions_in}, {snake_kind}_service_client::{kind}ServiceClient, \
+             get_{snake_kind}(Get{kind}Request), list_{snake_plural}(List{plural}Request), \
+             watch_{snake_plural}(Watch{plural}Request));"
         ))
     });
 

@@ -28,6 +28,8 @@ impl ServiceGenerator for Generator {
     }
 }
 
+/// Generates the source of a service's client module. The empty enum `Calls` is a marker that makes
+/// each service's client a type of its own.
 fn client_module(service: &Service) -> String {
     let name = &service.name;
     let module = name.to_snake_case();
@@ -51,6 +53,7 @@ fn client_module(service: &Service) -> String {
     )
 }
 
+/// Generates the source of a client's method. A single request is sent as a stream of one message.
 fn client_method(service: &Service, method: &Method) -> String {
     let Method { name, input_type, output_type, .. } = method;
     let input_type = rust_type(input_type);
@@ -75,6 +78,8 @@ fn client_method(service: &Service, method: &Method) -> String {
     )
 }
 
+/// Generates the source of a service's server module: the trait to implement, and the routing of
+/// request paths to its methods. The empty enum `Calls` is only a type to implement `Routes` for.
 fn server_module(service: &Service) -> String {
     let Service { name, package, proto_name, .. } = service;
     let module = name.to_snake_case();
@@ -113,8 +118,9 @@ fn server_module(service: &Service) -> String {
     )
 }
 
-/// The traits don't use `async_trait`. Its lifetime bounds keep rustc from caching that a type is
-/// `Send`, so it would prove that for the whole cluster state, several times in every call.
+/// Generates the source of a method of a service's trait. The traits don't use `async_trait`. Its
+/// lifetime bounds keep rustc from caching that a type is `Send`, so it would prove that for the
+/// whole cluster state, several times in every call.
 fn trait_method(method: &Method) -> String {
     let Method { name, proto_name, input_type, output_type, .. } = method;
     let docs = docs(&method.comments);

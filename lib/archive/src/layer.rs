@@ -110,6 +110,8 @@ impl WritableLayer {
     }
 }
 
+/// Adds one difference to an image layer. The OCI layer format marks a deleted file with an empty
+/// file `.wh.NAME`, and a directory that hides the image's with an opaque marker inside it.
 fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> io::Result<()> {
     let Difference { path, entry, image, replaces } = difference;
     let name = path.file_name().unwrap_or_default();

@@ -63,25 +63,34 @@ pub(crate) fn differences(
     let root =
         LowerEntry { top: PathBuf::new(), directories: layers.iter().rev().cloned().collect() };
     // Stack of directories from the root to the current one.
-    let mut above = vec![MergedDir { image: root.clone(), shown: root.clone(), replaces: false }];
+    let mut ancestors =
+        vec![MergedDir { image: root.clone(), shown: root.clone(), replaces: false }];
     walk_tree(upper, Path::new(""), &mut |path, entry| {
-        above.truncate(path.components().count());
-        let (Some(parent), Some(name)) = (above.last(), path.file_name()) else { return Ok(()) };
+        // The walk is in pre-order, so this leaves the entry's parent on top of the stack.
+        ancestors.truncate(path.components().count());
+        let (Some(parent), Some(name)) = (ancestors.last(), path.file_name()) else {
+            return Ok(());
+        };
         let image = parent.image.find(name);
         let difference = Difference { path, entry, image: image.as_ref(), replaces: false };
         let FileContent::Directory(directory) = &entry.content else {
+            // A replacing directory already hides all of the image's files, so a whiteout in it
+            // says nothing new.
             return if parent.replaces && is_whiteout(entry) { Ok(()) } else { visit(difference) };
         };
 
-        let shown = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
+        // `image` is what the image has at this path, and `visible` is what shows through from it.
+        // They differ if the directory is opaque or has been renamed.
+        let visible = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
         let image = image.clone().unwrap_or_default();
-        let merged = MergedDir { replaces: parent.replaces || shown != image, image, shown };
+        let merged =
+            MergedDir { replaces: parent.replaces || visible != image, image, shown: visible };
         visit(Difference { replaces: merged.replaces, ..difference })?;
         if merged.replaces {
             visit_renamed(path, &merged, &names(directory)?, visit)?;
         }
 
-        above.push(merged);
+        ancestors.push(merged);
         Ok(())
     })
 }
@@ -106,8 +115,9 @@ fn shown_in(
     })
 }
 
-/// Visits the container image's files inside a directory that the container renamed, except those
-/// in the sorted list `covered`.
+/// Visits the container image's files inside a directory that the container renamed. They exist
+/// only in the lower layers, so a walk of the upper layer misses them. Skips the names in the
+/// sorted list `covered`, which the upper layer has.
 fn visit_renamed(
     parent: &Path,
     merged: &MergedDir,
@@ -120,6 +130,7 @@ fn visit_renamed(
         let path = parent.join(name);
         let image = merged.image.find(name);
         let found = FileEntry::open(CWD, &shown.top).map_err(with_path(&path))?;
+        // Only a directory can replace, and `directories` is empty for a file.
         let replaces = !shown.directories.is_empty();
         visit(Difference { path: &path, entry: &found, image: image.as_ref(), replaces })?;
 

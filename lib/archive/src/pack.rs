@@ -35,20 +35,21 @@ pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<
     } else {
         source.to_owned()
     };
-    let top = FileEntry::open(CWD, &path).map_err(with_path(source))?;
+    let root = FileEntry::open(CWD, &path).map_err(with_path(source))?;
 
-    if top.is_procfs_or_sysfs() || matches!(top.content, FileContent::Special(_)) {
+    if root.is_procfs_or_sysfs() || matches!(root.content, FileContent::Special(_)) {
         let refusal = "cannot copy devices, pipes, sockets or files in /proc and /sys; use `cat` \
                        to read them";
         return Err(with_path(source)(io::Error::other(refusal)));
     }
 
     let mut packer = Packer::new(archive);
+    // An empty name asks for only a directory's contents, as in `/etc/.`.
     if !name.as_os_str().is_empty() {
-        packer.add(name, &top).map_err(with_path(source))?;
+        packer.add(name, &root).map_err(with_path(source))?;
     }
 
-    walk_tree(&top, name, &mut |path, found| packer.add(path, found))?;
+    walk_tree(&root, name, &mut |path, found| packer.add(path, found))?;
     packer.finish()
 }
 
@@ -100,12 +101,17 @@ impl<W: Write> Packer<W> {
         self.archive.append_data(&mut header, path, io::empty())
     }
 
+    /// Adds a regular file, or a hard link if the same file is already in the archive.
     fn add_regular(&mut self, path: &Path, stat: &Stat, file: &File) -> io::Result<()> {
         if stat.st_nlink > 1 {
-            let first =
+            let first_path =
                 self.linked.entry((stat.st_dev, stat.st_ino)).or_insert_with(|| path.to_owned());
-            if first != path {
-                return self.archive.append_link(&mut header(stat, EntryType::Link), path, first);
+            if first_path != path {
+                return self.archive.append_link(
+                    &mut header(stat, EntryType::Link),
+                    path,
+                    first_path,
+                );
             }
         }
 
@@ -116,6 +122,7 @@ impl<W: Write> Packer<W> {
         // entries.
         let mut content = file.take(stat.st_size.unsigned_abs());
         self.archive.append_data(&mut header, path, &mut content)?;
+        // The limit is the number of bytes that the header promised but the file didn't have.
         match content.limit() {
             0 => Ok(()),
             _ => Err(io::Error::other("file was truncated while being read; try again")),

@@ -79,6 +79,7 @@ struct Unpacker<'a> {
 }
 
 impl<'a> Unpacker<'a> {
+    /// Resolves the destination as cp(1) does, and opens the directory to extract into.
     fn open(to: Destination<'a>) -> io::Result<Unpacker<'a>> {
         // An earlier copy from the container may have planted this symlink.
         if to.path.is_symlink() {
@@ -90,11 +91,15 @@ impl<'a> Unpacker<'a> {
         let flags = SEARCH_ONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open =
             |dir: &Path| open_without_magic(rustix::fs::CWD, &Path::new(".").join(dir), flags);
+        // An archive without a top-level name has only a directory's contents, so no entry would
+        // create the destination.
         if to.name.is_empty() && !to.path.is_dir() {
             let (parent, name) = to.path.parent().zip(to.path.file_name()).ok_or(Errno::NOENT)?;
             mkdirat(open(parent)?, name, Mode::from_raw_mode(0o777))?;
         }
 
+        // An existing directory receives the copy under its original name. Any other path is the
+        // name of the copy.
         let (root, top) = match (to.path.parent(), to.path.file_name()) {
             (Some(parent), Some(name)) if !to.path.is_dir() => (parent, name),
             _ => (to.path, OsStr::new(to.name)),
@@ -179,15 +184,17 @@ impl<'a> Unpacker<'a> {
             ));
         }
 
-        let made = self
+        let result = self
             .create_temporary(&parent, entry)
             .and_then(|()| Ok(renameat(&parent, &self.temporary, &parent, &name)?));
 
         // The temporary name is usually gone after the rename.
         let _ = unlinkat(&parent, &self.temporary, AtFlags::empty());
-        made
+        result
     }
 
+    /// Creates an archive entry's symlink, hard link or regular file in `parent`, under the
+    /// temporary name.
     fn create_temporary(&self, parent: &File, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
         let target = entry.link_name()?.unwrap_or_default().into_owned();
         match entry.header().entry_type() {

@@ -90,6 +90,7 @@ pub(crate) fn check_depth(path: &Path) -> io::Result<()> {
 }
 
 /// Visits everything under the directory `top`, located at `path`, in pre-order and sorted by name.
+/// Doesn't descend into procfs or sysfs, whose files don't report their true size.
 pub(crate) fn walk_tree(
     top: &FileEntry,
     path: &Path,

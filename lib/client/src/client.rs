@@ -154,9 +154,9 @@ impl Client {
         futures::future::join_all(responses).await.into_iter().flatten().collect()
     }
 
-    /// Passes an encoded request to one scheduler. It can't be repeated, so a failure only makes
-    /// the next request go to the next scheduler. The request is somebody else's, so it has at most
-    /// an operator's rights.
+    /// Passes an encoded request to one scheduler. Its body is a stream that can't be sent twice,
+    /// so a failure only makes the next request go to the next scheduler. The request is made on
+    /// somebody else's behalf, so it has at most an operator's rights.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the scheduler is unreachable.
@@ -176,6 +176,7 @@ impl Client {
         let response = channel.clone().oneshot(forwarded).await;
         let response =
             response.map_err(|_| Status::unavailable(format!("scheduler {name} is unreachable")));
+        // A call that is refused at once has its gRPC status in the response's headers.
         let status = response
             .as_ref()
             .map_or_else(|status| Some(status.clone()), |ok| Status::from_header_map(ok.headers()));
@@ -186,8 +187,9 @@ impl Client {
         response
     }
 
-    /// Like [`Client::call`], with an explicit retry policy and per-attempt timeout. If `attempt`
-    /// is `None`, an attempt is limited only by the timeout that was set.
+    /// Like [`Client::call`], with an explicit retry policy and per-attempt timeout. If
+    /// `attempt_timeout` is `None`, an attempt is limited only by the client's own timeout, if it
+    /// has one.
     ///
     /// # Errors
     /// Fails like [`Client::call`]. A retryable error is returned only once `retry` gives up or the
@@ -195,7 +197,7 @@ impl Client {
     pub async fn call_with<T, F>(
         &self,
         retry: RetryPolicy,
-        attempt: Option<Duration>,
+        attempt_timeout: Option<Duration>,
         request: impl Fn(Channel) -> F,
     ) -> Result<T, CallError>
     where
@@ -206,8 +208,12 @@ impl Client {
         loop {
             let index = self.current.load(Ordering::Relaxed);
             let scheduler = &self.schedulers[index];
-            let left = deadline.saturating_duration_since(Instant::now());
-            let limit = attempt.map(|limit| limit.min(left)).or(self.timeout.map(|_| left));
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            // The default deadline only ends the retries. Unlike an explicit timeout, it doesn't
+            // interrupt an attempt that has no limit of its own.
+            let limit = attempt_timeout
+                .map(|limit| limit.min(time_left))
+                .or(self.timeout.map(|_| time_left));
             let status = match with_timeout(limit, request(scheduler.channel.clone())).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
@@ -218,6 +224,7 @@ impl Client {
 
             round.tried.push(FailedAttempt { scheduler: scheduler.name.clone(), reason, status });
             self.current.store((index + 1) % self.schedulers.len(), Ordering::Relaxed);
+            // A round tries every scheduler once, without a delay between them.
             if round.tried.len() < self.schedulers.len() {
                 continue;
             }

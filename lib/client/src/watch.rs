@@ -75,6 +75,7 @@ impl Client {
                 WatchEvent::Synced => {}
             }
 
+            // Until the initial list is complete, `None` doesn't mean that the object is missing.
             if watch.synced
                 && let ControlFlow::Break(result) = judge(current.as_ref())
             {
@@ -99,6 +100,8 @@ impl<T: Kind> Watch<'_, T> {
                     Err(error) => return Err(error),
                 }
 
+                // The watch can't resume: the initial list was incomplete, or the scheduler no
+                // longer has the log. An index of zero asks for all objects again.
                 if !self.synced {
                     self.after = 0;
                     return Ok(WatchEvent::Restarted);

@@ -45,6 +45,8 @@ struct Context<'a> {
 /// Converts some keys of a Compose service into fields of a manifest fragment.
 type ConvertStep = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
 
+/// Converts the merged Compose files. Problems go to `report`, and the result is incomplete if any
+/// of them is an error.
 pub(crate) fn project(merged: &MergedProject<'_>, report: &mut Diagnostics) -> Project {
     let mut cx = Context {
         merged,
@@ -57,16 +59,17 @@ pub(crate) fn project(merged: &MergedProject<'_>, report: &mut Diagnostics) -> P
     let converted = workloads(&mut cx);
     let (workloads, inactive) = cx.report.keep(converted).unwrap_or_default();
 
-    let of = |wanted| {
+    let manifests_of = |wanted| {
         cx.objects
             .iter()
             .filter(|((kind, _), _)| *kind == wanted)
             .map(|(_, node)| Manifest(node.clone()))
             .collect()
     };
-    let secrets = of(DataKind::Secret);
+    let secrets = manifests_of(DataKind::Secret);
 
-    let configs = of(DataKind::Config);
+    let configs = manifests_of(DataKind::Config);
+    // The generated namespace takes its source location from the project's `name`, if any.
     let origin = merged.root.find("name").unwrap_or(&merged.root);
     let mut namespace = origin.with_keys(&[("apiVersion", "dray/v1"), ("kind", "Namespace")]);
     namespace.set("metadata.name", origin.with_text(&merged.name));
@@ -95,6 +98,7 @@ fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     let mut inactive = Vec::new();
 
     for group in &groups {
+        // A group has no main service if the selected profiles enable none of its services.
         match group.main() {
             Some(main) => workloads.push(Workload {
                 manifest: manifest(cx, group, main, &groups),
@@ -150,6 +154,8 @@ fn sort_by_waits(workloads: &mut [Workload]) {
     workloads.sort_by_key(|workload| waits[workload.manifest.name()]);
 }
 
+/// Builds the workload of a group of Compose services. `main` provides the workload's settings, and
+/// each active service becomes a container. Problems are reported to `cx`.
 fn manifest(
     cx: &mut Context<'_>,
     group: &ServiceGroup<'_>,
@@ -160,6 +166,7 @@ fn manifest(
     let mut spec = cx.run(deploy::STEPS, main);
     let connected = network::connect(cx, group, groups, &mut spec);
     cx.report.keep(connected);
+    // Charge the generated spec to the conversion's size budget.
     cx.report.keep(cx.inputs.budget.spend_on(&spec));
 
     let mut containers = Vec::new();
@@ -178,6 +185,7 @@ fn manifest(
     }
 
     add_containers(&mut spec, group, containers);
+    // `x-dray` has raw spec fields. It is merged last, so that it overrides the generated ones.
     for extra in group.active().filter_map(|service| service.node.find("x-dray")) {
         merge(&mut spec, extra.clone());
     }
@@ -196,21 +204,23 @@ fn add_containers(
     group: &ServiceGroup<'_>,
     containers: Vec<(&Service<'_>, Node)>,
 ) {
-    let (init, mut others): (Vec<_>, Vec<_>) =
+    let (init, mut long_running): (Vec<_>, Vec<_>) =
         containers.into_iter().partition(|(service, _)| group.is_init(service));
     for (_, mut container) in init {
+        // An init container runs to completion, so it has no health to check.
         container.remove("healthcheck");
         spec.push("template.initContainers", container);
     }
 
-    let awaited = others.iter().filter(|(service, _)| group.is_awaited(service));
+    let awaited = long_running.iter().filter(|(service, _)| group.is_awaited(service));
     for name in
         awaited.filter_map(|(_, container)| container.find("name").cloned()).collect::<Vec<_>>()
     {
-        others[0].1.push("dependsOn", name);
+        // The first long-running container is the main one.
+        long_running[0].1.push("dependsOn", name);
     }
 
-    for (_, container) in others {
+    for (_, container) in long_running {
         spec.push("template.containers", container);
     }
 }

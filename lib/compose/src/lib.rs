@@ -212,6 +212,7 @@ impl Bundle {
     }
 }
 
+/// Reads, merges and converts `files`. Returns the project with its warnings, or all errors.
 fn convert_from(
     source: &dyn Source,
     directory: &Path,
@@ -226,6 +227,7 @@ fn convert_from(
     let merged = report.keep(merged).filter(|_| report.is_ok());
     let project = merged.map(|merged| convert::project(&merged, &mut report));
 
+    // Other errors may be mere consequences of the exhausted budget, so report only that.
     if inputs.budget.is_used_up() {
         let first = files.first().map_or(directory, |(path, _)| path);
         return Err(vec![inputs.location(first).diagnostic(TOO_LARGE)]);

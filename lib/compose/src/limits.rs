@@ -98,6 +98,7 @@ pub(crate) fn check_shape(node: &Node) -> Result {
 
 /// Refuses more services, or more connections between them, than can be compared in a short time.
 pub(crate) fn check_services(root: &Node) -> Result {
+    // Each value is charged this much besides its text, so that many empty values count too.
     const COMPARED_VALUE_BYTES: usize = 16;
 
     let Some(services) = root.find("services") else { return Ok(()) };

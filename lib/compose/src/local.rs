@@ -118,14 +118,16 @@ impl Source for LocalSource<'_> {
     }
 }
 
-fn walk(top: &Path) -> io::Result<Vec<ListedFile>> {
-    let real_top = top.canonicalize()?;
+/// Lists the files at or below `root`, sorted by path. Stops at one file more than `FILES_MAX`,
+/// which lets the caller see that there are too many.
+fn walk(root: &Path) -> io::Result<Vec<ListedFile>> {
+    let real_root = root.canonicalize()?;
     let mut found = Vec::new();
-    let mut left = vec![top.to_owned()];
-    while let Some(path) = left.pop().filter(|_| found.len() <= FILES_MAX) {
+    let mut pending = vec![root.to_owned()];
+    while let Some(path) = pending.pop().filter(|_| found.len() <= FILES_MAX) {
         let metadata = fs::metadata(&path)?;
         // In Docker, a symlink that points outside the mounted directory never exposes a host file.
-        let is_inside = path.canonicalize()?.starts_with(&real_top);
+        let is_inside = path.canonicalize()?.starts_with(&real_root);
         if !is_inside || !(metadata.is_file() || metadata.is_dir()) {
             return Err(io::Error::other(format!(
                 "{} is a special file or a symlink that points outside the mount",
@@ -142,7 +144,7 @@ fn walk(top: &Path) -> io::Result<Vec<ListedFile>> {
         for entry in fs::read_dir(&path)? {
             let path = entry?.path();
             if !IGNORED_FILES.iter().any(|name| path.ends_with(name)) {
-                left.push(path);
+                pending.push(path);
             }
         }
     }

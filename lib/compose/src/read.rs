@@ -46,6 +46,8 @@ pub fn is_compose(text: &str) -> bool {
     !has("apiVersion") && !has("kind") && keys.into_iter().any(has)
 }
 
+/// Parses and merges `files`, of which later ones override earlier ones, and determines the
+/// project's name, variables and profiles. The first file's directory is the project's.
 pub(crate) fn project<'a>(
     inputs: &'a Inputs<'a>,
     files: &[(PathBuf, String)],
@@ -60,9 +62,11 @@ pub(crate) fn project<'a>(
         documents.extend(parse(inputs, path, text, &dir)?);
     }
 
-    let chosen = options.name.clone().or_else(|| variables.get(NAME_VARIABLE));
-    let written = documents.iter().rev().find_map(|document| document.find("name"));
-    let name = match (chosen.filter(|name| !name.is_empty()), written) {
+    // The name comes from the options, the environment, the last file that has one, or the
+    // directory, in this order.
+    let requested_name = options.name.clone().or_else(|| variables.get(NAME_VARIABLE));
+    let name_in_file = documents.iter().rev().find_map(|document| document.find("name"));
+    let name = match (requested_name.filter(|name| !name.is_empty()), name_in_file) {
         (Some(name), _) => name,
         (None, Some(name)) => variables::expand(name.text()?, &|name| variables.get(name))
             .map_err(|why| name.diagnostic(why))?,
@@ -169,27 +173,31 @@ impl<'a> Reader<'a> {
         Ok(root)
     }
 
+    /// Reads one Compose document: interpolates its variables, resolves its services, and merges it
+    /// over the projects that it includes.
     fn document(&mut self, written: &Node) -> Result<Node> {
-        let mut own = written.with_keys(&[]);
+        // Top-level `x-` keys are extensions, which are ignored.
+        let mut content = written.with_keys(&[]);
         for (key, value) in written.entries()?.iter().filter(|(key, _)| !key.starts_with("x-")) {
-            *own.slot(key) = value.clone();
+            *content.slot(key) = value.clone();
         }
 
-        variables::interpolate(&mut own, self.variables, self.report);
+        variables::interpolate(&mut content, self.variables, self.report);
         for (name, service) in written.entries_at("services")? {
-            *own.slot("services").slot(name) = self.service(written, service, 0)?;
+            *content.slot("services").slot(name) = self.service(written, service, 0)?;
         }
 
+        // The included projects come first, so that the document's own content overrides them.
         let mut root = written.with_keys(&[]);
-        for entry in own.remove("include").unwrap_or_default().items()? {
+        for entry in content.remove("include").unwrap_or_default().items()? {
             let included = self.included(entry)?;
-            let known = |(name, service): &&(String, Node)| {
+            let conflicts = |(name, service): &&(String, Node)| {
                 root.find("services")
-                    .and_then(|all| all.get(name))
+                    .and_then(|services| services.get(name))
                     .is_some_and(|other| other != service)
             };
 
-            if let Some((name, _)) = included.entries_at("services")?.iter().find(known) {
+            if let Some((name, _)) = included.entries_at("services")?.iter().find(conflicts) {
                 return Err(entry.diagnostic(format!(
                     "service {name:?} is already defined in another included file"
                 )));
@@ -199,17 +207,19 @@ impl<'a> Reader<'a> {
             check_shape(&root)?;
         }
 
-        merge(&mut root, own);
+        merge(&mut root, content);
         Ok(root)
     }
 
-    /// Reads one service of a Compose document and resolves its `extends` chain.
-    fn service(&mut self, document: &Node, written: &Node, chain: usize) -> Result<Node> {
+    /// Reads one service of a Compose document and resolves its `extends` chain. `depth` is the
+    /// number of `extends` that have been followed so far.
+    fn service(&mut self, document: &Node, written: &Node, depth: usize) -> Result<Node> {
         self.inputs.budget.spend_on(written)?;
         let mut service = written.clone();
         variables::interpolate(&mut service, self.variables, self.report);
 
-        // An uninterpolated variable left in a value would be split at its colon.
+        // After an error, a value may still have a variable such as `${A:-b}`, which the short
+        // syntax would split at its colon.
         if self.report.is_ok() {
             long_syntax::rewrite(&mut service, self.report);
         }
@@ -218,12 +228,12 @@ impl<'a> Reader<'a> {
         let Some(extends) = service.remove("extends").filter(|_| self.report.is_ok()) else {
             return Ok(service);
         };
-        if chain == NESTING_DEPTH_MAX {
+        if depth == NESTING_DEPTH_MAX {
             return Err(extends.diagnostic("services extend each other in a cycle"));
         }
 
-        let other = extends.find("file").map(|file| self.extended_file(file)).transpose()?;
-        let document = other.as_deref().unwrap_or(document);
+        let other_file = extends.find("file").map(|file| self.extended_file(file)).transpose()?;
+        let document = other_file.as_deref().unwrap_or(document);
         let name = extends.required("service")?.text()?;
         let services = document.entries_at("services")?;
         let Some((_, base)) = services.iter().find(|(known, _)| known == name) else {
@@ -231,7 +241,8 @@ impl<'a> Reader<'a> {
             return Err(extends.diagnostic(format!("service {name:?} not found{hint}")));
         };
 
-        let mut base = self.service(document, base, chain + 1)?;
+        let mut base = self.service(document, base, depth + 1)?;
+        // The merged service is reported at the extending service's location.
         base.location = service.location.clone();
         merge(&mut base, service);
         check_shape(&base)?;

@@ -176,12 +176,14 @@ impl LeaderDiscovery {
         attempt_timeout: Duration,
     ) -> Result<LeaderSession, DiscoveryError> {
         let mut scheduler = self.schedulers[self.next % self.schedulers.len()].to_string();
+        // The channel to the scheduler that has redirected this node, once one has.
         let mut follower = None;
         let mut redirects = 0;
         loop {
             let channel = self.channel(&scheduler)?;
             let mut attached =
                 request_session(&scheduler, channel.clone(), &hello, attempt_timeout).await;
+            // This node may be cut off from the leader while the follower isn't.
             if attached.as_ref().is_err_and(DiscoveryError::is_unreachable)
                 && let Some(follower) = follower
                 && let Ok(relay) = relay::open(follower).await
@@ -231,6 +233,7 @@ impl LeaderDiscovery {
     }
 }
 
+/// Opens a session stream to one scheduler, with `hello` as its first message.
 async fn request_session(
     scheduler: &str,
     channel: Channel,

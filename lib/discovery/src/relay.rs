@@ -63,9 +63,9 @@ pub async fn copy(
         }
     };
 
-    // The direction that is canceled has nobody left to deliver to.
+    // When one direction ends, the connection is over, so canceling the other one is harmless.
     tokio::select! {
-        ended = receiving => ended,
-        ended = sending => ended,
+        result = receiving => result,
+        result = sending => result,
     }
 }

@@ -69,8 +69,11 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
 
     if wg(&["show", WIREGUARD_LINK, "private-key"], "")?.trim() == "(none)" {
         let key = wg(&["genkey"], "")?;
-        let port = WIREGUARD_PORT.to_string();
-        wg(&["set", WIREGUARD_LINK, "listen-port", &port, "private-key", "/dev/stdin"], &key)?;
+        let listen_port = WIREGUARD_PORT.to_string();
+        wg(
+            &["set", WIREGUARD_LINK, "listen-port", &listen_port, "private-key", "/dev/stdin"],
+            &key,
+        )?;
     }
 
     let mtu = underlay_mtu(&netlink, underlay).await? - WIREGUARD_OVERHEAD_BYTES;
@@ -80,8 +83,8 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
     // to links that have an address.
     set_sysctl(&format!("net/ipv4/conf/{WIREGUARD_LINK}/rp_filter"), "2");
     netlink.add_address(&link, WIREGUARD_ADDRESS.into()).await?;
-    let link = link.index;
-    netlink.change("set the MTU of", WIREGUARD_LINK, by_index(link).mtu(mtu).up().build()).await?;
+    let index = link.index;
+    netlink.change("set the MTU of", WIREGUARD_LINK, by_index(index).mtu(mtu).up().build()).await?;
     ensure_wireguard_route(&netlink, port).await?;
 
     Ok(wg(&["show", WIREGUARD_LINK, "public-key"], "")?.trim().to_owned())

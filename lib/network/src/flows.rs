@@ -99,12 +99,14 @@ impl NodeNetwork {
         task: Ipv4Addr,
         floating_ip: Option<Ipv4Addr>,
     ) -> Result<Vec<Flow>, FlowError> {
-        let range = self.spec().overlay;
-        let own = self.spec().overlay.addr();
+        let overlay = self.spec().overlay;
+        let this_node = self.spec().overlay.addr();
         self.with_conntrack(|table| {
             let mut flows = Vec::new();
             for entry in table.list()? {
                 let AddressPair { from, to } = entry.original;
+                // A UDP flow from a floating IP has no NAT, but the target's firewall must know it
+                // to admit the replies.
                 if Some(*from.ip()) == floating_ip && entry.transport == Some(Transport::Udp) {
                     flows.push(Flow {
                         task: from,
@@ -114,9 +116,10 @@ impl NodeNetwork {
                     });
                 }
 
-                let flow = entry.flow(own, |address| range.contains(address));
+                // Of the connections with NAT, keep those between this task and an outside host.
+                let flow = entry.flow(this_node, |address| overlay.contains(address));
                 let Some(flow) = flow
-                    .filter(|flow| *flow.task.ip() == task && !range.contains(flow.outside.ip()))
+                    .filter(|flow| *flow.task.ip() == task && !overlay.contains(flow.outside.ip()))
                 else {
                     continue;
                 };
@@ -296,6 +299,7 @@ impl Conntrack {
 
         match flow.transport {
             Transport::Tcp => {
+                // The attribute is a pair of flags and the mask of those to set.
                 let liberal =
                     |side| ProtoInfoTCP::Other(DefaultNla::new(side, vec![LIBERAL, LIBERAL]));
                 let info = vec![
@@ -309,6 +313,7 @@ impl Conntrack {
             Transport::Udp => attributes.push(ConntrackAttribute::CtaTimeout(UDP_TIMEOUT_S)),
         }
 
+        // The connection is already established, although this node has seen none of it.
         attributes.push(ConntrackAttribute::CtaStatus(
             Status::Assured | Status::SeenReply | Status::Confirmed,
         ));
@@ -341,7 +346,9 @@ fn state(info: &[ProtoInfo]) -> Option<u8> {
 }
 
 impl AddressPair {
+    /// Parses a conntrack tuple. The transport is `None` unless it is TCP or UDP.
     fn read(tuples: &[Tuple]) -> (AddressPair, Option<Transport>) {
+        // Index 0 is the source, and index 1 the destination.
         let mut addresses = [Ipv4Addr::UNSPECIFIED; 2];
         let mut ports = [0; 2];
         let mut transport = None;
@@ -450,8 +457,8 @@ impl ConntrackEntry {
     }
 
     /// Converts a conntrack entry to the connection as its task sees it, if it is open and a node
-    /// performs NAT for it.
-    fn flow(&self, own: Ipv4Addr, is_task: impl Fn(&Ipv4Addr) -> bool) -> Option<Flow> {
+    /// performs NAT for it. `this_node` is this node's overlay address.
+    fn flow(&self, this_node: Ipv4Addr, is_task: impl Fn(&Ipv4Addr) -> bool) -> Option<Flow> {
         let transport = self.transport?;
         let has_remote_gateway = self.mark & GATEWAY_MARK_MASK == GATEWAY_MARK;
         if self.is_closed() || !has_remote_gateway && !self.is_translated {
@@ -466,9 +473,12 @@ impl ConntrackEntry {
         };
 
         let gateway = if has_remote_gateway {
-            Ipv4Addr::from(u32::from(own) & GATEWAY_MARK_MASK | self.mark & !GATEWAY_MARK_MASK)
+            // The mark has the gateway's three low bytes. The top byte is the same on all nodes.
+            Ipv4Addr::from(
+                u32::from(this_node) & GATEWAY_MARK_MASK | self.mark & !GATEWAY_MARK_MASK,
+            )
         } else {
-            own
+            this_node
         };
         is_task(task.ip()).then_some(Flow { task, outside, transport, gateway: Some(gateway) })
     }

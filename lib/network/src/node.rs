@@ -140,6 +140,7 @@ impl NodeNetwork {
     /// As for [`Self::ensure`], and if the namespace can't be entered.
     pub async fn ensure_in(namespace: NetNs, spec: NodeSpec) -> Result<Self, NodeNetworkError> {
         let netlink = Netlink::open_in(&namespace)?;
+        // Check only at the first setup. Afterwards, Dray's own routes would count as conflicts.
         if netlink.find(BRIDGE).await?.is_none() {
             check_ranges(&netlink, [spec.overlay.trunc(), spec.services]).await?;
         }
@@ -148,8 +149,8 @@ impl NodeNetwork {
         let links = ensure_links(&netlink, &spec, largest_mtu).await?;
         let is_other_bridge =
             |link: &Link| link.is_bridge && link.name != BRIDGE && link.name != VOID_BRIDGE;
-        let has_others = netlink.list().await?.iter().any(is_other_bridge);
-        namespace.run(|| apply_node_sysctls(has_others)).map_err(LinkError::from)?;
+        let has_other_bridges = netlink.list().await?.iter().any(is_other_bridge);
+        namespace.run(|| apply_node_sysctls(has_other_bridges)).map_err(LinkError::from)?;
 
         let sender = namespace.run(PacketSocket::sender).map_err(LinkError::from)?;
         let sender = sender.map_err(NodeNetworkError::Sender)?;
@@ -292,6 +293,8 @@ pub(crate) async fn underlay_mtu(
     Err(NodeNetworkError::NoUnderlay(underlay))
 }
 
+/// Ensures the node's two bridges, the ports that capture frames for frozen tasks and for unknown
+/// addresses, and the VXLAN tunnel.
 async fn ensure_links(
     netlink: &Netlink,
     spec: &NodeSpec,

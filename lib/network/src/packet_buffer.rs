@@ -159,16 +159,16 @@ impl NodeNetwork {
         duration: Duration,
     ) -> Result<ReleaseStats, PacketBufferError> {
         let IncomingBuffer { buffer, address } = incoming;
-        let ended = CancellationToken::new();
+        let migrated_back = CancellationToken::new();
         let tunnel = self.links.tunnel;
         let mut released = ReleaseStats::default();
 
-        let relayed = match self.register_relay(address, node, &ended).await {
+        let relayed = match self.register_relay(address, node, &migrated_back).await {
             Ok(()) => tokio::select! {
                 // Cancel-safe: the relay holds no frame while it waits.
                 Err(error) = buffer.relay(tunnel, &mut released) => Err(error),
                 () = tokio::time::sleep(duration) => Ok(()),
-                () = ended.cancelled() => Ok(()),
+                () = migrated_back.cancelled() => Ok(()),
             },
             Err(error) => Err(error.into()),
         };
@@ -176,12 +176,14 @@ impl NodeNetwork {
         // Hold the lock, so that a task that migrates back now updates the forwarding entry after
         // this relay does.
         let mut relays = self.relays.lock().await;
-        if ended.is_cancelled() {
+        // The task has migrated back, so its frames must not be steered to the tunnel.
+        if migrated_back.is_cancelled() {
             relayed?;
             return buffer.finish(released);
         }
 
-        // Nobody reads the buffer port from now on, so even a failed relay must leave it.
+        // Nobody reads the buffer port from now on, so steer the task's frames away from it even if
+        // the relay has failed. Then send what has arrived in the meantime.
         relays.remove(&address);
         let resumed = self.resume_forwarding(address).await;
         relayed?;

@@ -40,11 +40,13 @@ impl NodeNetwork {
     pub fn ping(&self, peer: Ipv4Addr) -> io::Result<bool> {
         let socket = self.namespace().run(icmp_socket).map_err(io::Error::other)??;
         socket.connect((peer, 0))?;
+        // A short read timeout lets the loop below notice its deadline.
         socket.set_read_timeout(Some(PING_TIMEOUT / 10))?;
 
         let mut request = vec![0; self.mtu() as usize - IP_HEADER_BYTES];
         request[0] = ICMP_ECHO_REQUEST;
-        // The firewall admits only errors that quote this identifier.
+        // Bytes 4 to 7 are the identifier and the sequence number. They are random, because the
+        // firewall admits ICMP errors that quote them, which a task could otherwise forge.
         request[4..8].copy_from_slice(&RandomState::new().hash_one(peer).to_ne_bytes()[..4]);
         set_checksum(&mut request, 2);
         socket.send(&request)?;
@@ -69,6 +71,7 @@ impl NodeNetwork {
     pub fn is_blocked(&self, destination: Ipv4Addr) -> io::Result<bool> {
         self.namespace()
             .run(|| {
+                // Connecting a UDP socket sends nothing, but fails if there is no route.
                 if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?
                     .connect((destination, DNS_PORT))
                     .is_err()
@@ -83,7 +86,8 @@ impl NodeNetwork {
                     return Ok(false);
                 }
 
-                // A busy kernel leaves the packet to ksoftirqd.
+                // The packet is usually processed during the send, but a busy kernel defers it to
+                // ksoftirqd. So look once more after a delay.
                 std::thread::sleep(SOFTIRQ_DELAY);
                 Ok(!has_arrived()?)
             })
@@ -148,6 +152,8 @@ fn icmp_socket() -> io::Result<UdpSocket> {
     Ok(socket_with(AddressFamily::INET, SocketType::RAW, flags, Some(ipproto::ICMP))?.into())
 }
 
+/// Tells the user how to let the tasks' packets through ufw, firewalld or Docker's rules, whichever
+/// appears in `chains`, the output of `nft list chains`.
 fn remedy(chains: &str) -> String {
     if chains.contains("chain ufw-user-input") {
         format!(

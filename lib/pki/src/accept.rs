@@ -52,6 +52,8 @@ impl Credentials {
         self.accept_buffered(listener, queues, 1).await;
     }
 
+    /// Accepts connections until the listener fails, and runs each handshake in a task of its own.
+    /// Each connection gets a read buffer of `buffer_bytes`, where 1 means no buffering in effect.
     async fn accept_buffered(
         self,
         listener: TcpListener,
@@ -127,10 +129,11 @@ async fn handshake_and_dispatch(
 ) {
     let handshake = async {
         tcp.get_ref().set_nodelay(true)?;
-        let changes = credentials.verifier().subscribe();
+        // Subscribe before the handshake, so that a revocation during it isn't missed.
+        let trust_changes = credentials.verifier().subscribe();
         let tls = TlsAcceptor::from(Arc::new(credentials.server_config()?));
         match tls.accept(tcp).into_fallible().await {
-            Ok(stream) => Ok(Connection::new(stream.into(), changes)),
+            Ok(stream) => Ok(Connection::new(stream.into(), trust_changes)),
             Err((error, mut tcp)) => {
                 // Closing a socket with unread data resets it, and the client would miss the alert
                 // that says why.

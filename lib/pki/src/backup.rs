@@ -71,19 +71,19 @@ impl ClusterKey {
         let (key_id, cipher) = self.backup_keys().last().ok_or(BackupError::Encrypt)?;
         let header =
             serde_json::to_vec(&Header { key_id, summary }).map_err(|_| BackupError::Encrypt)?;
-        let head = [MAGIC, &header, b"\n"].concat();
+        let plaintext_lines = [MAGIC, &header, b"\n"].concat();
         let nonce: [u8; NONCE_LEN] =
             generate(&SystemRandom::new()).map_err(|_| BackupError::Encrypt)?.expose();
 
         cipher
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
-                Aad::from(&head),
+                Aad::from(&plaintext_lines),
                 &mut contents,
             )
             .map_err(|_| BackupError::Encrypt)?;
 
-        Ok([&head[..], &nonce, &contents].concat())
+        Ok([&plaintext_lines[..], &nonce, &contents].concat())
     }
 
     /// Checks and decrypts a backup file in place. Returns its summary and its contents.

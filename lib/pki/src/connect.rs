@@ -131,6 +131,7 @@ fn with_defaults(endpoint: Endpoint) -> Endpoint {
         .initial_connection_window_size(16 << 20)
 }
 
+/// Opens a TLS connection to `address`, and fails unless the server is the `expected` peer.
 async fn connect(
     credentials: Credentials,
     address: Arc<str>,
@@ -140,11 +141,13 @@ async fn connect(
     let tcp = TcpStream::connect(&*address).await?;
     tcp.set_nodelay(true)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
-    let changes = credentials.verifier().subscribe();
+    // Subscribe before the handshake, so that a revocation during it isn't missed.
+    let trust_changes = credentials.verifier().subscribe();
+    // `Connection` needs a `BufReader`. With a capacity of one byte, reads bypass its buffer.
     let tls = TlsConnector::from(Arc::new(credentials.client_config(protocol)))
         .connect(name, BufReader::with_capacity(1, tcp))
         .await?;
-    let connection = Connection::new(tls.into(), changes);
+    let connection = Connection::new(tls.into(), trust_changes);
 
     match connection.peer().as_ref().map(|certificate| &certificate.peer) {
         Ok(peer) if expected.matches(peer) => Ok(TokioIo::new(connection)),

@@ -34,7 +34,8 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Runs the handler until it has returned its response or its stream.
+    /// Runs the handler until it has returned its response or its stream. `first` and `rest` are
+    /// the request's messages.
     pub(crate) async fn start(self, first: Frame, rest: Requests) -> Result<Responses, Error> {
         let Call { grpc, route, mut head } = self;
         let path = format!("/{}/{}", route.call.parent_service().full_name(), route.call.name());
@@ -45,6 +46,7 @@ impl Call {
 
         let frames = stream::iter([Ok(first)]).chain(rest.map(|message| frame(&message?)));
         let Ok(response) = grpc.oneshot(Request::from_parts(head, Body::from_stream(frames))).await;
+        // A call that fails before its first message has its gRPC status in the headers.
         if let Some(status) =
             Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
         {
@@ -53,6 +55,7 @@ impl Call {
 
         let code = response.status();
         let decoder = DynamicDecoder(route.call.output());
+        // The response comes from this process, so its size needs no limit.
         let messages =
             Streaming::new_response(decoder, response.into_body(), code, None, Some(usize::MAX));
         Ok(messages.map_err(|status| Error::of_call(route, &status)).boxed())

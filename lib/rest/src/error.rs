@@ -52,10 +52,12 @@ impl Error {
         self.json
     }
 
+    /// Builds the JSON error for a gRPC status. `rename` translates the path of an invalid field to
+    /// the spelling that the client knows, in both the message and the details.
     fn new(http: StatusCode, status: &Status, rename: impl Fn(&str) -> String) -> Error {
         let mut message = status.message().to_owned();
         let mut details = Vec::new();
-        let mut fields = Vec::new();
+        let mut violations = Vec::new();
 
         if let Some(info) = status.get_details_error_info() {
             let kind = "type.googleapis.com/google.rpc.ErrorInfo";
@@ -69,23 +71,24 @@ impl Error {
         for violation in status::violations(status) {
             let field = rename(&violation.field);
             message = message.replace(&format!("{}:", violation.field), &format!("{field}:"));
-            fields.push(json!({ "field": field, "description": violation.problem }));
+            violations.push(json!({ "field": field, "description": violation.problem }));
         }
 
-        if !fields.is_empty() {
+        if !violations.is_empty() {
             details.push(json!({
                 "@type": "type.googleapis.com/google.rpc.BadRequest",
-                "fieldViolations": fields,
+                "fieldViolations": violations,
             }));
         }
 
-        let name = translate(status.code()).1;
+        let code_name = translate(status.code()).1;
         let error = json!({
             "code": http.as_u16(),
-            "status": name,
+            "status": code_name,
             "message": message,
             "details": details,
         });
+        // HTTP requires a 401 response to name an authentication scheme.
         let header =
             (http == StatusCode::UNAUTHORIZED).then(|| (header::WWW_AUTHENTICATE, "Bearer".into()));
         Error { http, header, json: json!({ "error": error }).to_string() }

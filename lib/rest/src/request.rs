@@ -56,9 +56,10 @@ pub(crate) async fn read(
 ) -> Result<(Frame, Requests), Error> {
     let query = head.uri.query().unwrap_or_default();
     let content_type = content_type(&head.headers)?;
-    // A command without input may be given as JSON.
-    let has_fields = route.call.is_server_streaming() && content_type == JSON;
-    if matches!(route.input, Input::Upload(_)) && !has_fields {
+    // A call that streams both ways, such as exec, normally takes the body as its input. A JSON
+    // body instead has the request's fields, and the command then gets no input.
+    let body_has_fields = route.call.is_server_streaming() && content_type == JSON;
+    if matches!(route.input, Input::Upload(_)) && !body_has_fields {
         let rest = chunks(body, head.version).map_ok(|bytes| route.chunk(bytes));
         return Ok((frame(&route.request(&path, query, "")?)?, rest.boxed()));
     }

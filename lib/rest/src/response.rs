@@ -37,24 +37,26 @@ impl Form {
         }
     }
 
-    /// Waits for the first message, so that an error before it gets its HTTP status.
+    /// Builds the HTTP response from a call's messages. Waits for the first one before it sends the
+    /// headers, so that an early error still gets its HTTP status.
     pub(crate) async fn respond(
         self,
         route: &Route,
         mut responses: Responses,
     ) -> Result<Response, Error> {
         let first = responses.try_next().await?;
-        let all = stream::iter(first.map(Ok)).chain(responses.fuse()).boxed();
+        let messages = stream::iter(first.map(Ok)).chain(responses.fuse()).boxed();
         let (content_type, body) = match self {
             Form::Json => (
                 JSON,
-                all.and_then(|message| future::ready(line(message)))
+                messages
+                    .and_then(|message| future::ready(line(message)))
                     .try_collect::<String>()
                     .await?
                     .into(),
             ),
-            Form::Lines => (LINES, lines(all)),
-            Form::Download => (if route.has_text() { TEXT } else { BYTES }, download(all)),
+            Form::Lines => (LINES, lines(messages)),
+            Form::Download => (if route.has_text() { TEXT } else { BYTES }, download(messages)),
         };
 
         // Containers write the content, so a browser must not take it for a page of this origin.

@@ -32,7 +32,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Passes messages to the handler. `None` ends its stream, while dropping the sender breaks it.
 type Sender = mpsc::Sender<Option<DynamicMessage>>;
 
-/// Starts the call before the upgrade, so that a refusal gets its HTTP status.
+/// Upgrades the request to a WebSocket that carries the call. Starts the call before the upgrade,
+/// so that a refusal gets its HTTP status.
 pub(crate) async fn serve(mut call: Call, first: Frame) -> Result<Response, Error> {
     let upgrade =
         WebSocketUpgrade::from_request_parts(&mut call.head, &()).await.map_err(|rejection| {
@@ -42,6 +43,8 @@ pub(crate) async fn serve(mut call: Call, first: Frame) -> Result<Response, Erro
         })?;
 
     let route = call.route;
+    // The client's further messages. `None` ends the stream cleanly, while a dropped sender fails
+    // it, so that a broken upload doesn't look complete.
     let (sender, receiver) = mpsc::channel(1);
     let rest = stream::try_unfold(receiver, |mut receiver| async {
         let next: Option<DynamicMessage> = receiver.recv().await.ok_or_else(broken_request)?;
@@ -91,13 +94,14 @@ async fn receive(
                 return Err(Error::http(StatusCode::BAD_REQUEST, "this call takes no messages"));
             }
             Message::Binary(bytes) => Some(route.chunk(bytes)),
+            // An empty text message ends the client's stream.
             Message::Text(text) if text.is_empty() => None,
             Message::Text(text) => Some(route::read_message(&text, &route.call.input())?),
             Message::Ping(_) | Message::Pong(_) => continue,
             Message::Close(_) => break,
         };
 
-        // A handler that has stopped reading may still have something to say.
+        // Ignore a closed channel: a handler that has stopped reading may still send responses.
         let _ = sender.send(next).await;
     }
 

@@ -37,6 +37,7 @@ impl Scrape {
     /// Starts with the metrics that every daemon has.
     pub fn new(certificate_expires_ms: Option<u64>) -> Scrape {
         let mut scrape = Scrape(Registry::default());
+        // An info metric is a single row whose value is 1, and whose labels carry the information.
         let version = scrape.rows([()], |()| vec![("version", env!("CARGO_PKG_VERSION").into())]);
         version.add("dray_build_info", "Always 1, labeled with the daemon's release", |()| true);
         scrape.add(
@@ -54,8 +55,8 @@ impl Scrape {
 
         let resident = stat.map(|stat| stat.rss * procfs::page_size());
         scrape.add("process_resident_memory_bytes", "Resident memory of the daemon", resident);
-        let open = process.and_then(|process| process.fd_count().ok());
-        scrape.add("process_open_fds", "Open file descriptors of the daemon", open);
+        let open_fds = process.and_then(|process| process.fd_count().ok());
+        scrape.add("process_open_fds", "Open file descriptors of the daemon", open_fds);
 
         scrape.add(
             "process_max_fds",

@@ -52,29 +52,32 @@ pub(crate) fn write_diverged(
     write_words(out, END)
 }
 
+/// Writes the second form of the baseline: a checksum of each block that has data in the image at
+/// `path`.
 pub(crate) fn write_checksums(
     out: &mut impl Write,
     link: LinkId,
     path: &Path,
 ) -> Result<(), VolumeIoError> {
-    let unsent = || failed("send the checksums of", path);
+    let send_failed = || failed("send the checksums of", path);
     let (image, size_bytes) = open(path)?;
+    // A loop device may have written past the cache.
     drop_page_cache(&image, path, None)?;
 
     let key = ChecksumKey::default();
-    write_words(out, [link.0, key.seed()]).map_err(unsent())?;
+    write_words(out, [link.0, key.seed()]).map_err(send_failed())?;
 
-    let all = BlockSet::full(size_bytes);
+    let all_blocks = BlockSet::full(size_bytes);
     let mut reader = ImageReader::new(&image, path, size_bytes);
-    while let Some(record) = reader.next(&all)? {
+    while let Some(record) = reader.next(&all_blocks)? {
         if let StreamRecord::Data { offset, data } = record {
             let sums = data.chunks(to_usize(BLOCK_BYTES)).map(|block| key.checksum(block));
             write_words(out, [offset, offset + data.len() as u64].into_iter().chain(sums))
-                .map_err(unsent())?;
+                .map_err(send_failed())?;
         }
     }
 
-    write_words(out, END).map_err(unsent())
+    write_words(out, END).map_err(send_failed())
 }
 
 fn write_words(out: &mut impl Write, words: impl IntoIterator<Item = u64>) -> io::Result<()> {
@@ -101,8 +104,8 @@ impl<'a> BaselineReader<'a> {
         Ok(blocks)
     }
 
-    /// Returns the blocks in which the replica may differ from `image`. That is read only as far as
-    /// the replica has data, and `on_read` sees it.
+    /// Returns the blocks in which the replica may differ from `image`. The image is read only as
+    /// far as the replica has data, and each record that is read is passed to `on_read`.
     pub(crate) fn compare(
         mut self,
         image: &File,
@@ -112,15 +115,18 @@ impl<'a> BaselineReader<'a> {
         let key = ChecksumKey::from_seed(self.word()?);
         drop_page_cache(image, self.path, None)?;
 
-        let all = BlockSet::full(size_bytes);
+        let all_blocks = BlockSet::full(size_bytes);
+        // Every block counts as different until it is shown to be the same.
         let mut differing = BlockSet::full(size_bytes);
         let mut reader = ImageReader::new(image, self.path, size_bytes);
         let mut theirs = self.next_checksum()?;
         while theirs.is_some()
-            && let Some(ours) = reader.next(&all)?
+            && let Some(ours) = reader.next(&all_blocks)?
             && let Some(range) = ours.range()
         {
             on_read(ours);
+            // A hole matches wherever the replica has a hole too. The loop below puts back the
+            // blocks in which it has data.
             if matches!(ours, StreamRecord::Hole { .. }) {
                 differing.remove(range.clone());
             }
@@ -135,7 +141,7 @@ impl<'a> BaselineReader<'a> {
             }
         }
 
-        // The replica may be longer.
+        // The replica may be longer than the image. Consume the rest of its baseline.
         while theirs.is_some() {
             theirs = self.next_checksum()?;
         }

@@ -81,22 +81,28 @@ impl SentChecksums {
         self.sums.resize(to_usize(size_bytes.div_ceil(self.chunk_bytes)), UNKNOWN);
     }
 
+    /// Updates the checksums of the chunks that a sent range touches. `data` is `None` for a hole.
+    /// A chunk's checksum is known only if the chunk was sent from its start to its end without a
+    /// gap.
     fn update_range(&mut self, range: Range<u64>, data: Option<&[u8]>) {
         let mut at = range.start;
         while at < range.end {
-            let part = at / self.chunk_bytes;
-            let part_start = part * self.chunk_bytes;
-            let part_end = (part + 1) * self.chunk_bytes;
-            let end = range.end.min(part_end);
+            let chunk = at / self.chunk_bytes;
+            let chunk_start = chunk * self.chunk_bytes;
+            let chunk_end = (chunk + 1) * self.chunk_bytes;
+            let end = range.end.min(chunk_end);
+            // The chunk's checksum up to `at` is zero at its start, carries over if the previous
+            // record ended here, and is otherwise unknown. A hole leaves it unchanged.
             let continued =
                 self.partial.filter(|(last_end, _)| *last_end == at).map(|(_, sum)| sum);
-            let before = if at == part_start { Some(0) } else { continued };
+            let sum_before = if at == chunk_start { Some(0) } else { continued };
 
-            let here =
+            let piece =
                 data.map(|data| &data[to_usize(at - range.start)..to_usize(end - range.start)]);
-            let sum = before.map(|sum| here.map_or(sum, |here| self.key.chain(sum, at, here)));
-            self.sums[to_usize(part)] =
-                if end == part_end { sum.unwrap_or(UNKNOWN) } else { UNKNOWN };
+            let sum =
+                sum_before.map(|sum| piece.map_or(sum, |piece| self.key.chain(sum, at, piece)));
+            self.sums[to_usize(chunk)] =
+                if end == chunk_end { sum.unwrap_or(UNKNOWN) } else { UNKNOWN };
             self.partial = sum.map(|sum| (end, sum));
 
             at = end;

@@ -141,15 +141,16 @@ pub fn is_volume(image: &Path) -> Result<bool, VolumeIoError> {
 /// Fails if the image can't be read or is too short for a superblock. The contents aren't
 /// validated.
 pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
-    // The offsets are those of `s_inodes_count`, `s_blocks_count`, `s_free_blocks_count`,
-    // `s_free_inodes_count` and `s_overhead_clusters` (Linux:
-    // Documentation/filesystems/ext4/super.rst).
+    // The superblock is the second KiB of the image. The offsets in it are those of
+    // `s_inodes_count`, `s_blocks_count`, `s_free_blocks_count`, `s_free_inodes_count` and
+    // `s_overhead_clusters` (Linux: Documentation/filesystems/ext4/super.rst).
     let mut superblock = [0; 1024];
     let file = File::open(image).map_err(failed("open", image))?;
     file.read_exact_at(&mut superblock, 1024).map_err(failed("read", image))?;
 
     let (words, _) = superblock.as_chunks::<4>();
     let word = |offset: usize| u64::from(u32::from_le_bytes(words[offset / 4]));
+    // A block count has 64 bits, whose halves are stored apart.
     let blocks = |low, high| word(low) | (word(high) << 32);
     let size_bytes = blocks(0x4, 0x150).saturating_sub(word(0x248)).saturating_mul(BLOCK_BYTES);
     let free_bytes = blocks(0xc, 0x158).saturating_mul(BLOCK_BYTES);
@@ -158,6 +159,7 @@ pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
         size_bytes,
         used_bytes: size_bytes.saturating_sub(free_bytes),
         free_bytes,
+        // stat(2) counts in units of 512 bytes.
         disk_bytes: file.metadata().map_err(failed("stat", image))?.blocks() * 512,
         used_inodes: word(0x0).saturating_sub(word(0x10)),
         free_inodes: word(0x10),
@@ -172,9 +174,9 @@ pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
 pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     let size_bytes = size_bytes.next_multiple_of(BLOCK_BYTES);
     let file = OpenOptions::new().write(true).open(image).map_err(failed("open", image))?;
-    let present = file.metadata().map_err(failed("stat", image))?.len();
-    if size_bytes < present {
-        return Err(GrowError::Shrink { image: image.to_owned(), size_bytes: present });
+    let old_bytes = file.metadata().map_err(failed("stat", image))?.len();
+    if size_bytes < old_bytes {
+        return Err(GrowError::Shrink { image: image.to_owned(), size_bytes: old_bytes });
     }
 
     file.set_len(size_bytes).map_err(failed("extend", image))?;
@@ -185,7 +187,7 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     if resized.is_err() {
         // The file system is unchanged, so restore the image's length, which defines the volume's
         // size.
-        file.set_len(present).map_err(failed("truncate", image))?;
+        file.set_len(old_bytes).map_err(failed("truncate", image))?;
         device.refresh_capacity()?;
     }
 
@@ -283,12 +285,15 @@ fn format_ext4(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     )
 }
 
+/// Formats `image` with mke2fs, which gets `arguments` besides those that all images share.
 pub(crate) fn mke2fs(image: &Path, arguments: &[&str]) -> Result<(), CreateError> {
     let mut command = Command::new("mke2fs");
     // Ignore the node's mke2fs.conf, which is meant for other file systems.
     command.env("MKE2FS_CONFIG", "/dev/null");
-    // A new image can't be mounted. This skips the search for it among a full node's mounts.
+    // mke2fs searches all mounts for the image, which is slow on a full node, and a new image is
+    // never mounted. Pretending that it is skips the search, and a double `-F` formats it anyway.
     command.env("EXT2FS_PRETEND_RO_MOUNT", "1").args(["-F", "-F"]);
+    // Blocks of 4 KiB, inodes of 256 bytes, and no blocks reserved for root.
     command.args(["-q", "-b", "4096", "-I", "256", "-m", "0"]).args(arguments).arg(image);
 
     let output = match command.output() {
@@ -299,7 +304,7 @@ pub(crate) fn mke2fs(image: &Path, arguments: &[&str]) -> Result<(), CreateError
         return Ok(());
     }
 
-    // The first line is a warning about the pretended mount.
+    // The error is the last line. The first is a warning about the pretended mount.
     let message = String::from_utf8_lossy(&output.stderr)
         .trim()
         .lines()

@@ -64,6 +64,7 @@ impl<'a> ImageReader<'a> {
         &mut self,
         blocks: &BlockSet,
     ) -> Result<Option<StreamRecord<'_>>, VolumeIoError> {
+        // Evict what has been read so far, but keep the readahead beyond it.
         if self.cached > CACHED_BYTES_MAX {
             drop_page_cache(self.image, self.path, NonZeroU64::new(self.offset))?;
             self.cached = 0;

@@ -147,7 +147,8 @@ impl LoopDevice {
                 Ok(_) => {}
                 // The device was detached before it was opened.
                 Err(Errno::NXIO) => {}
-                // The kernel stats the backing file, which has just worked for the wanted one.
+                // The query stats the device's backing file. That has just worked for `image`, so a
+                // device whose file is unreachable is backed by another one.
                 Err(
                     Errno::IO | Errno::STALE | Errno::NOTCONN | Errno::HOSTDOWN | Errno::TIMEDOUT,
                 ) => {}

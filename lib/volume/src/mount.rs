@@ -87,15 +87,16 @@ impl Provisioning {
         let file = File::options().write(true).open(image).map_err(failed("open", image))?;
         // Check the free space first, because a failed fallocate keeps what it has allocated.
         let disk = fstatvfs(&file).map_err(failed("query the free disk space for", image))?;
-        let taken =
+        // stat(2) counts in units of 512 bytes.
+        let allocated =
             rustix::fs::fstat(&file).map_err(failed("stat", image))?.st_blocks.unsigned_abs() * 512;
-        let needed = size_bytes.saturating_sub(taken);
+        let needed = size_bytes.saturating_sub(allocated);
         let free = (disk.f_bavail * disk.f_frsize).saturating_sub(reserve_bytes);
 
         if needed > free {
-            let mib = (needed - free).div_ceil(1 << 20);
+            let missing_mib = (needed - free).div_ceil(1 << 20);
             let text = format!(
-                "not enough disk space ({mib} MiB more needed); free up space, or disable \
+                "not enough disk space ({missing_mib} MiB more needed); free up space, or disable \
                  `limits.thick_volumes`"
             );
             return Err(failed("preallocate", image)(io::Error::new(
@@ -133,7 +134,8 @@ pub fn mount(image: &Path, dir: &Path) -> Result<(), MountError> {
     mount_device(&LoopDevice::ensure(image)?, Provisioning::Thin, image, dir)
 }
 
-/// Like [`mount`], for an image that is already attached to `device`. It may have changed since.
+/// Like [`mount`], for an image that is already attached to `device`. The image's size and contents
+/// may have changed since it was attached.
 ///
 /// # Errors
 /// As for [`mount`], and if the disk has too little free space for a thick image.
@@ -151,6 +153,7 @@ pub fn mount_device(
     }
 
     provisioning.allocate(image, image.metadata().map_err(failed("stat", image))?.len())?;
+    // The device still has the size and the cached blocks from when it was attached.
     device.refresh_capacity()?;
     device.drop_cache()?;
 

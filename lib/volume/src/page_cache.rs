@@ -45,7 +45,8 @@ pub fn list_cached(
     while should_continue()
         && let Some(path) = pending.pop()
     {
-        // A file whose name isn't cached has hardly been used.
+        // `CACHED` opens only paths that are in the kernel's directory cache. Any other file has
+        // hardly been used.
         let Ok((file, metadata)) = open(&root, &path, ResolveFlags::CACHED) else { continue };
 
         if metadata.is_dir() {
@@ -66,8 +67,8 @@ pub fn list_cached(
     Ok(cached)
 }
 
-/// Reads parts of the files in the volume at `dir`, while `may_read` allows a further number of
-/// bytes.
+/// Reads the listed parts of the files in the volume at `dir` into the page cache. Before each
+/// step, asks `may_read` with the step's cost in bytes, and stops if it refuses.
 ///
 /// # Errors
 /// Fails only if the volume at `dir` or `/dev/null` can't be opened. Files that can't be read are
@@ -81,23 +82,26 @@ pub fn read_into_cache(
     let sink = File::options().write(true).open("/dev/null")?;
 
     for (path, ranges) in files {
+        // Opening a file is charged as one block.
         if !may_read(BLOCK_BYTES) {
             break;
         }
 
         let Ok((file, metadata)) = open(&root, path, ResolveFlags::empty()) else { continue };
-        // A shorter read costs about as much, and a listing has none.
-        let least_bytes = metadata.len().min(PART_PAGES as u64 * BLOCK_BYTES);
+        // Charge each read as at least one part. A shorter read costs about as much, and
+        // `list_cached` lists whole parts anyway.
+        let min_cost_bytes = metadata.len().min(PART_PAGES as u64 * BLOCK_BYTES);
 
         for range in ranges {
             for mut offset in range.clone().step_by(READ_BYTES) {
                 let bytes =
                     usize::try_from(range.end - offset).unwrap_or(READ_BYTES).min(READ_BYTES);
-                if !may_read(least_bytes.max(bytes as u64)) {
+                if !may_read(min_cost_bytes.max(bytes as u64)) {
                     return Ok(());
                 }
 
-                // Unlike readahead(2), this waits, so the task's own reads find a short queue.
+                // Sending to /dev/null fills the cache. Unlike readahead(2), it waits for the disk,
+                // so the task's own reads find a short queue.
                 if !matches!(sendfile(&sink, &file, Some(&mut offset), bytes), Ok(1..)) {
                     break;
                 }
@@ -133,6 +137,8 @@ fn names(directory: File) -> impl Iterator<Item = String> {
         .filter(|name| name != "." && name != "..")
 }
 
+/// Returns the byte ranges of a file that are in the page cache, in whole parts of `PART_PAGES`
+/// pages, with adjacent parts merged.
 fn cached_ranges(
     file: &File,
     size_bytes: u64,
@@ -142,12 +148,14 @@ fn cached_ranges(
 
     let mut ranges: Vec<Range<u64>> = Vec::new();
     let mut end = 0;
-    for first in (0..pages).step_by(WINDOW_PAGES).take_while(|_| should_continue()) {
-        for part in
-            sys::resident_pages(file, first..pages.min(first + WINDOW_PAGES))?.chunks(PART_PAGES)
+    for window_start in (0..pages).step_by(WINDOW_PAGES).take_while(|_| should_continue()) {
+        for part in sys::resident_pages(file, window_start..pages.min(window_start + WINDOW_PAGES))?
+            .chunks(PART_PAGES)
         {
             let start = end;
             end += part.len() as u64 * BLOCK_BYTES;
+            // Skip a part if less than a quarter of it is cached. A page's lowest bit says whether
+            // it is.
             if 4 * part.iter().filter(|page| **page & 1 != 0).count() < part.len() {
                 continue;
             }

@@ -151,9 +151,11 @@ impl LocalReplica {
     ) -> Result<(), VolumeReplicaError> {
         self.reset()?;
 
-        let own = self.link.lock().id;
+        // Two copies share a link if their writes have been tracked since they were last compared.
+        // The blocks written here then suffice. Otherwise, a full comparison starts a new link.
+        let replica_link = self.link.lock().id;
         let link = if let Some(link) = link
-            && own == Some(link)
+            && replica_link == Some(link)
         {
             let diverged = self.link.lock().diverged.clone();
             baseline::write_diverged(out, link, &diverged)
@@ -253,10 +255,13 @@ impl LocalReplica {
         sender.inherit(self.link.lock().id.take())
     }
 
+    /// Syncs and commits the group's snapshots. On an error, the caller must reset the replicas.
     fn try_commit(group: &mut [LocalReplica]) -> Result<(), VolumeReplicaError> {
         let holes = group.iter_mut().map(Self::sync).collect::<Result<Vec<_>, _>>()?;
 
-        // A frozen task may be waiting, so the usual cases do without the syncs of two phases.
+        // A frozen task may be waiting, so avoid the syncs of a two-phase commit where possible. A
+        // single replica with no holes to punch commits atomically, and replicas without an earlier
+        // snapshot can't be left with a mix of old and new.
         let is_one_step = matches!(&holes[..], [holes] if holes.is_empty());
         if is_one_step || group.iter().all(|replica| !replica.has_snapshot) {
             for replica in group.iter() {
@@ -265,6 +270,8 @@ impl LocalReplica {
             return group.iter_mut().try_for_each(Self::finish_commit);
         }
 
+        // Two phases: each replica is prepared to count as committed once the record exists, so
+        // writing the record commits them all.
         let record = group[0].files.new_commit_record_path()?;
         for (replica, holes) in group.iter().zip(&holes) {
             replica.files.prepare(holes, &record)?;
@@ -316,12 +323,15 @@ impl LocalReplica {
             return Err(VolumeReplicaError::NotStarted { image });
         };
 
+        // If something else has written to the image, the tracked writes are incomplete, which ends
+        // the link to the sender.
         let result = if self.is_modified() {
             self.link.lock().id = None;
             Err(VolumeReplicaError::Modified { image })
         } else {
             step(self, &mut session)
         };
+        // Record the image's new state, so that this step's writes don't count as foreign.
         self.restamp();
 
         if result.is_ok() {

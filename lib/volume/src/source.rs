@@ -139,6 +139,8 @@ impl BlockSender {
         })
     }
 
+    /// Starts tracking the writes to a loop device. All blocks start dirty, so that the first round
+    /// sends the whole image.
     fn start(
         path: &Path,
         dir: &Path,
@@ -200,6 +202,7 @@ impl BlockSender {
     /// # Errors
     /// Fails if the baseline is invalid, or on I/O errors.
     pub fn resync(&mut self, baseline: &mut impl Read) -> Result<(), SendError> {
+        // Any early return leaves the sender unusable.
         self.poisoned = true;
         let path = self.path.clone();
         let (id, baseline) = BaselineReader::start(baseline, &path)?;
@@ -207,9 +210,12 @@ impl BlockSender {
         if let Some(link) = self.link
             && link.id == id
         {
+            // The replica is still linked to this sender, so the copies differ only where it has
+            // diverged, or has undone what was sent.
             self.dirty.merge(&baseline.diverged(link.size_bytes)?);
             self.dirty.merge(&self.unconfirmed);
         } else {
+            // The replica is unknown, so compare the whole image with its checksums.
             self.link = None;
             // As in a round, take the list of written blocks first and only then read the image
             // from disk.
@@ -222,6 +228,7 @@ impl BlockSender {
             self.link = Some(Link { id, size_bytes, is_inherited: false });
         }
 
+        // The replica may have anything in the dirty blocks.
         self.sent.forget(&self.dirty);
         self.rounds = 0;
         self.poisoned = false;
@@ -333,6 +340,8 @@ impl BlockSender {
         Ok(())
     }
 
+    /// Sends one round of the blocks that have changed. A round of a frozen volume completes the
+    /// copy.
     fn round(
         &mut self,
         out: &mut impl Write,
@@ -344,7 +353,10 @@ impl BlockSender {
         }
 
         let size_bytes = self.collect(activity)?;
+        // A round that fails halfway leaves the copy in an unknown state, so any early return
+        // leaves the sender unusable.
         self.poisoned = true;
+        // This must follow the collection, so that the data read is at least as new as the list.
         drop_page_cache(&self.image, &self.path, None)?;
 
         let mut out = RecordWriter::new(out);
@@ -353,13 +365,14 @@ impl BlockSender {
         out.write(start).map_err(SendError::Send)?;
         self.send_extents(size_bytes, &mut out, should_continue)?;
 
-        let complete = activity == Activity::Frozen;
-        // Any process can thaw a file system, and the copy would then be torn.
-        if complete && self.tracker.counters()?.sectors.written != self.collected_at.written {
+        let is_final = activity == Activity::Frozen;
+        // Check that nothing was written during a final round. Any process can thaw the file
+        // system, and the copy would then be torn.
+        if is_final && self.tracker.counters()?.sectors.written != self.collected_at.written {
             return Err(SendError::Modified { image: self.path.clone() });
         }
 
-        let summary = out.finish(complete).map_err(SendError::Send)?;
+        let summary = out.finish(is_final).map_err(SendError::Send)?;
         self.rounds += 1;
         self.poisoned = false;
 

@@ -183,6 +183,7 @@ pub(crate) fn resident_pages(file: &File, pages: Range<usize>) -> io::Result<Vec
             return Err(io::Error::last_os_error());
         }
 
+        // A process that is forked meanwhile would inherit the mapping, and keep the file in use.
         libc::madvise(start, length, libc::MADV_DONTFORK);
         let result = if libc::mincore(start, length, resident.as_mut_ptr()) == 0 {
             Ok(resident)

@@ -89,6 +89,7 @@ impl BlockReceiver {
     /// Fails if the stream is corrupt or invalid, or the image can't be written. The copy is then
     /// unusable.
     pub fn apply(&mut self, round: impl Read) -> Result<VolumeRoundStats, ApplyError> {
+        // The flag is cleared only at the end, so any error leaves the receiver unusable.
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(ApplyError::Poisoned);
         }
@@ -154,6 +155,7 @@ impl BlockReceiver {
         Ok(())
     }
 
+    /// Validates a round's start record, and resizes the image to the size that it announces.
     fn start(&mut self, record: StreamRecord<'_>) -> Result<(), ApplyError> {
         let StreamRecord::Start { round, size_bytes } = record else {
             return invalid_stream("missing start record");
@@ -168,7 +170,9 @@ impl BlockReceiver {
             return Err(ApplyError::TooLarge { size_bytes, max_bytes });
         }
 
-        // A copy that is too long is repaired, but a truncated volume must not replace a snapshot.
+        // A volume never shrinks, but an old copy may be too long, so the first round may cut it.
+        // If the copy holds a snapshot (it has an undo log), it may be cut only to the volume's
+        // full size: a truncated volume must not replace the snapshot.
         let excess = size_bytes..self.image.size_bytes();
         let may_shrink = round == 0 && (self.undo.is_none() || size_bytes == max_bytes);
         if !(excess.is_empty() || may_shrink) || !size_bytes.is_multiple_of(BLOCK_BYTES) {

@@ -19,7 +19,9 @@ pub(crate) struct ImageTemplate {
 }
 
 impl ImageTemplate {
-    /// Returns `None` if the image has much data, as it seems to where holes can't be found.
+    /// Reads the data regions of the image at `path`. Returns `None` if one is too large to keep in
+    /// memory. That happens on a file system that can't report holes, where the whole image looks
+    /// like data.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>, VolumeIoError> {
         let (image, size_bytes) = open(path)?;
         let regions = Extents::new(&image, size_bytes);

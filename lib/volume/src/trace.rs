@@ -98,6 +98,8 @@ impl BlockTrace {
     pub(crate) fn start(device: u64, buffer_kib: u32) -> io::Result<Self> {
         remove_stale_traces()?;
         let tracefs = detached("tracefs", None, &[])?;
+        // Until the new instance has an open file, only this lock keeps another agent from removing
+        // it as stale.
         let lock = lock_instances(&tracefs, FlockOperation::LockShared)?;
         let instance = Instance::create(tracefs)?;
         let free_buffer = instance.open("free_buffer", OFlags::WRONLY);
@@ -105,6 +107,7 @@ impl BlockTrace {
         // Release the lock before any early return, because dropping the instance also takes it.
         drop(lock);
         let free_buffer = free_buffer?;
+        // Stop recording when `free_buffer` is closed, and omit each line's process and timestamp.
         instance.set("options/disable_on_free", "1")?;
         instance.set("options/context-info", "0")?;
         instance.set("buffer_size_kb", &buffer_kib.to_string())?;

@@ -54,6 +54,7 @@ pub(crate) fn roll_back(log: &Path, image: &Path) -> Result<(), VolumeIoError> {
 }
 
 impl UndoLog {
+    /// Creates an empty undo log for `image`, which durably records the image's current size.
     pub(crate) fn create(path: &Path, image: &ImageWriter) -> Result<Self, VolumeIoError> {
         // A loop device may have written past the cache.
         drop_page_cache(image.file(), image.path(), None)?;

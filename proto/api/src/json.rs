@@ -111,13 +111,15 @@ impl Serialize for Typed<'_> {
     }
 }
 
+/// Serializes a message. With `is_for_people`, durations are written like `1m 30s` instead of
+/// `90s`.
 fn write_message<S: Serializer>(
     message: &DynamicMessage,
     is_for_people: bool,
     to: S,
 ) -> Result<S::Ok, S::Error> {
-    let of = message.descriptor();
-    match of.full_name() {
+    let descriptor = message.descriptor();
+    match descriptor.full_name() {
         TIMESTAMP => return rfc3339(micros(message)).serialize(to),
         DURATION if is_for_people => {
             return to.collect_str(&humantime::format_duration(duration(message)));
@@ -126,19 +128,22 @@ fn write_message<S: Serializer>(
         _ => {}
     }
 
-    if let Some(field) = of.fields().next().filter(|_| of.full_name() == STRING_LIST) {
+    // A `StringList` only wraps a list, and is written as that list.
+    if let Some(field) =
+        descriptor.fields().next().filter(|_| descriptor.full_name() == STRING_LIST)
+    {
         return Typed { value: &message.get_field(&field), field: &field, is_for_people }
             .serialize(to);
     }
 
-    let is_in_manifest = of.parent_file().name() == "dray/v1/manifest.proto";
+    let is_in_manifest = descriptor.parent_file().name() == "dray/v1/manifest.proto";
     let mut map = to.serialize_map(None)?;
-    if is_object(&of) {
+    if is_object(&descriptor) {
         map.serialize_entry("apiVersion", API_VERSION)?;
-        map.serialize_entry("kind", of.name())?;
+        map.serialize_entry("kind", descriptor.name())?;
     }
 
-    for field in of
+    for field in descriptor
         .fields()
         .filter(|field| message.has_field(field) || (!is_in_manifest && shows_default(field)))
     {

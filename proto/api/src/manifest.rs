@@ -124,6 +124,8 @@ pub fn split_field(field: &str) -> Option<(usize, &str)> {
     Some((index.parse().ok()?, path.trim_start_matches('.')))
 }
 
+/// Reads and validates one YAML document of a manifest. The values are validated only if the
+/// document has no unknown fields or wrong types.
 fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
     let mut problems = check_header(&mut tree);
     let kind = tree.text_at("kind").ok().flatten().unwrap_or_default();
@@ -193,40 +195,43 @@ pub fn qualify(
         definition,
         Definition::Namespace(_) | Definition::User(_) | Definition::IpPool(_)
     );
-    let wire::Metadata { name, namespace: own, .. } = metadata_mut(definition);
+    let wire::Metadata { name, namespace: in_metadata, .. } = metadata_mut(definition);
     let refuse = |problem: String| Err(ValidationError::field("metadata.namespace", problem));
 
     if is_cluster_wide {
-        return if own.is_empty() {
+        return if in_metadata.is_empty() {
             Ok(())
         } else {
             refuse("objects of this kind are in no namespace; remove it".into())
         };
     }
 
+    // A namespace can be specified in three places: after the dot in the name, in
+    // `metadata.namespace`, and by the caller. All that are set must agree.
     let in_name = name.split_once('.').map(|(_, suffix)| suffix);
-    let named = [in_name, Some(own.as_str()).filter(|own| !own.is_empty()), namespace];
-    let first = named.into_iter().flatten().next().unwrap_or(namespace::DEFAULT).to_owned();
-    if let Some(other) = named.into_iter().flatten().find(|other| *other != first) {
+    let candidates =
+        [in_name, Some(in_metadata.as_str()).filter(|text| !text.is_empty()), namespace];
+    let chosen = candidates.into_iter().flatten().next().unwrap_or(namespace::DEFAULT).to_owned();
+    if let Some(other) = candidates.into_iter().flatten().find(|other| *other != chosen) {
         let hint = if in_name.is_some() {
-            format!("; to move it, remove \".{first}\" from metadata.name")
+            format!("; to move it, remove \".{chosen}\" from metadata.name")
         } else {
             String::new()
         };
         return refuse(format!(
-            "the object is in the namespace {first:?}, but {other:?} was specified too{hint}"
+            "the object is in the namespace {chosen:?}, but {other:?} was specified too{hint}"
         ));
     }
 
-    if !is_label(&first) {
+    if !is_label(&chosen) {
         let field = if in_name.is_some() { "metadata.name" } else { "metadata.namespace" };
         let problem =
-            format!("invalid namespace {first:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
+            format!("invalid namespace {chosen:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
         return Err(ValidationError::field(field, problem));
     }
 
-    *name = namespace::qualify(name, &first);
-    *own = if first == namespace::DEFAULT { String::new() } else { first };
+    *name = namespace::qualify(name, &chosen);
+    *in_metadata = if chosen == namespace::DEFAULT { String::new() } else { chosen };
     Ok(())
 }
 
@@ -288,6 +293,7 @@ pub fn check_workload(workload: wire::Workload) -> Result<CheckedWorkload, Valid
     Ok(CheckedWorkload { name, labels, spec: spec.with_defaults() })
 }
 
+/// Validates a secret or a config, and merges its `data` (`text`) and `binaryData` (`binary`).
 fn check_secret(
     kind: SecretKind,
     metadata: Option<wire::Metadata>,

@@ -166,6 +166,7 @@ pub fn content(message: &DynamicMessage) -> Option<Bytes> {
 }
 
 impl Route {
+    /// Builds the route for one `(http)` option of `call`, such as `GET /v1/tasks/{name}`.
     fn new(option: &str, call: MethodDescriptor) -> Route {
         let (verb, path) = option.split_once(' ').unwrap_or_default();
         let start = call.input().get_field_by_name(START).filter(|_| call.is_client_streaming());
@@ -188,7 +189,8 @@ impl Route {
             _ if input == Input::WebSocket => Output::WebSocket,
             (_, false) => Output::Json,
             (false, true) if body_of(&call.output()).is_some() => Output::Download,
-            // The output of a command alone wouldn't say whether it has failed.
+            // A call in which the client streams too, such as `Exec`, is never a download: a
+            // command's output alone wouldn't say whether the command has failed.
             (_, true) => Output::Lines,
         };
         Route { verb: verb.into(), path: path.into(), call, message, parameter, input, output }

@@ -59,14 +59,16 @@ pub fn release(workload: &wire::Workload, revision: u64) -> Verdict {
         };
     }
 
+    // A later revision has replaced this one. A job's run has its revision's number, and if it has
+    // ended, its result counts.
     let run = status.runs.iter().find(|run| run.number == revision && run.ended_at.is_some());
-    let failure = status
+    let rollout_failure = status
         .revisions
         .iter()
         .find(|known| known.number == revision)
         .and_then(|known| known.failure.as_ref());
 
-    match (run.map(|run| &run.failure), failure) {
+    match (run.map(|run| &run.failure), rollout_failure) {
         (Some(None), _) => Verdict::Met(format!("run {revision} succeeded")),
         (Some(Some(failure)), _) => {
             Verdict::Failed(format!("run {revision} failed\n{}", describe(failure)))

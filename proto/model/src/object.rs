@@ -112,6 +112,7 @@ impl ObjectDefinition {
         Violations::collect("", |found| {
             check_size(found, &self.labels, &self.spec);
             check_labels(&mut found.within("metadata.labels"), &self.labels);
+            // The kinds that are in no namespace have their own rules for names, and return early.
             match &self.spec {
                 ObjectSpec::Namespace(spec) => {
                     check_namespace_spec(&mut found.within("spec"), spec);

@@ -356,21 +356,21 @@ impl Template {
             ..self.clone()
         };
 
-        for (container, to) in template.containers.iter_mut().zip(&to.containers) {
-            container.resources = to.resources;
-            container.ports.clone_from(&to.ports);
-            container.lifecycle.pre_stop.clone_from(&to.lifecycle.pre_stop);
+        for (container, wanted) in template.containers.iter_mut().zip(&to.containers) {
+            container.resources = wanted.resources;
+            container.ports.clone_from(&wanted.ports);
+            container.lifecycle.pre_stop.clone_from(&wanted.lifecycle.pre_stop);
 
             for volume in &mut container.volumes {
-                let same = to
+                let same_mount = wanted
                     .volumes
                     .iter()
-                    .find(|to| to.name == volume.name && to.mount_path == volume.mount_path);
-                if let Some(to) = same {
+                    .find(|new| new.name == volume.name && new.mount_path == volume.mount_path);
+                if let Some(new) = same_mount {
                     *volume = VolumeMount {
                         replicas: volume.replicas,
                         read_only: volume.read_only,
-                        ..to.clone()
+                        ..new.clone()
                     };
                 }
             }

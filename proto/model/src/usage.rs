@@ -210,14 +210,23 @@ impl UsageHistory {
     /// Records the task's usage since the last sample. `is_saturated` says whether the node's CPUs
     /// are fully used ([`NodeUsage::is_saturated`]).
     pub fn record(&mut self, usage: TaskUsage, is_saturated: bool, now_ms: u64) {
-        let waits = usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
-        let factor =
-            if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND_FACTOR } else { 1.0 };
+        // The history records demand. A task that waits for a saturated node's CPUs wants more than
+        // it gets, unless its own limit holds it back. If its CPU pressure is unknown, assume that
+        // it waits.
+        let waits_for_cpu =
+            usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
+        let factor = if is_saturated && waits_for_cpu && !usage.is_at_limit {
+            UNMET_DEMAND_FACTOR
+        } else {
+            1.0
+        };
         let cores = factor * usage.cpu_millis as f32 / 1000.0;
         fill(&mut self.fine, FINE_SLOT_MS, self.at_ms..now_ms, cores);
         fill(&mut self.coarse, COARSE_SLOT_MS, self.at_ms..now_ms, cores);
 
         let elapsed_ms = now_ms.saturating_sub(self.at_ms);
+        // Zero means that there is no earlier measurement to compare with. The growth is taken over
+        // at least one second, so that two close samples don't exaggerate it.
         if self.last.unreclaimable_bytes > 0 {
             let grown = usage.unreclaimable_bytes.saturating_sub(self.last.unreclaimable_bytes);
             self.growth_bytes_per_s = grown.saturating_mul(1000) / elapsed_ms.max(1000);

@@ -155,6 +155,7 @@ pub(crate) fn is_full_name(name: &str) -> bool {
 /// Validates a workload, given its full name. Returns no violations if it may be applied.
 pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Violation> {
     Violations::collect("", |found| {
+        // An oversized spec is refused without the other checks, which compare list items pairwise.
         check_size(found, labels, spec);
         size::check_lengths(found, &spec.template);
         if !found.all.is_empty() {
@@ -164,8 +165,8 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
         // Task ids append a dash and up to ten digits, and must be valid host names.
         let rule = "must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a \
                     letter or digit";
-        let is_valid = is_full_name(name) && namespace::short(name).len() <= 52;
-        found.check(is_valid, "metadata.name", format_args!("invalid name {name:?}: {rule}"));
+        let is_name_valid = is_full_name(name) && namespace::short(name).len() <= 52;
+        found.check(is_name_valid, "metadata.name", format_args!("invalid name {name:?}: {rule}"));
         check_labels(&mut found.within("metadata.labels"), labels);
 
         let problem = format_args!("{} exceeds the maximum of {REPLICAS_MAX}", spec.replicas);
@@ -185,7 +186,9 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
         placement::check_placement(&mut found.within("spec"), name, spec);
         check_template(found, &spec.template);
 
-        let is_confined = !is_valid || spec.clone().in_namespace(namespace::of(name)) == *spec;
+        // Putting the spec into its own namespace changes it only if it refers to another one. With
+        // an invalid name, the namespace is unknown.
+        let is_confined = !is_name_valid || spec.clone().in_namespace(namespace::of(name)) == *spec;
         found.check(
             is_confined,
             "spec.template",
@@ -254,21 +257,21 @@ pub fn policy_violations(prefix: &str, policy: &MigrationPolicy) -> Vec<Violatio
 }
 
 fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
-    let limit = policy.timeout.unwrap_or(MigrationPolicy::STALL_TIMEOUT);
-    found.check_duration("timeout", limit, SECOND..=DAY);
+    let time_limit = policy.timeout.unwrap_or(MigrationPolicy::STALL_TIMEOUT);
+    found.check_duration("timeout", time_limit, SECOND..=DAY);
     found.check_duration("downtimeBudget", policy.downtime_budget, Duration::from_millis(1)..=HOUR);
 
-    let [budget, timeout] = [policy.downtime_budget, limit].map(format_duration);
-    let problem = format_args!("{budget} must be less than the timeout ({timeout})");
-    found.check(policy.downtime_budget < limit, "downtimeBudget", problem);
+    let [budget_text, timeout_text] = [policy.downtime_budget, time_limit].map(format_duration);
+    let problem = format_args!("{budget_text} must be less than the timeout ({timeout_text})");
+    found.check(policy.downtime_budget < time_limit, "downtimeBudget", problem);
 
-    if let Some(limit) = policy.max_downtime {
-        found.check_duration("maxDowntime", limit, Duration::from_millis(1)..=DAY);
+    if let Some(max_downtime) = policy.max_downtime {
+        found.check_duration("maxDowntime", max_downtime, Duration::from_millis(1)..=DAY);
         let problem = format_args!(
-            "{} must not be less than downtimeBudget ({budget}): lower that too",
-            format_duration(limit)
+            "{} must not be less than downtimeBudget ({budget_text}): lower that too",
+            format_duration(max_downtime)
         );
-        found.check(limit >= policy.downtime_budget, "maxDowntime", problem);
+        found.check(max_downtime >= policy.downtime_budget, "maxDowntime", problem);
     }
 
     if let Some(bandwidth) = policy.bandwidth.filter(|bandwidth| bandwidth.0 < BANDWIDTH_MIN) {
@@ -286,12 +289,12 @@ fn check_template(root: &mut Violations<'_>, template: &Template) {
     );
 
     let restart = &template.restart;
-    let least = Duration::from_millis(10);
-    found.check_duration("restart.backoff", restart.backoff, least..=HOUR);
+    let min_backoff = Duration::from_millis(10);
+    found.check_duration("restart.backoff", restart.backoff, min_backoff..=HOUR);
     found.check_duration(
         "restart.backoffMax",
         restart.backoff_max,
-        restart.backoff.max(least)..=HOUR,
+        restart.backoff.max(min_backoff)..=HOUR,
     );
 
     if let Some(signal) = &template.stop_signal {
@@ -362,12 +365,13 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
 /// Valid range of a volume's size. An ext4 file system needs space for its own metadata.
 const VOLUME_SIZES: RangeInclusive<MemoryBytes> = MemoryBytes(16 << 20)..=MemoryBytes(64 << 40);
 
-fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, before: &[VolumeMount]) {
+/// Validates a volume mount. `earlier` has the mounts that its container lists before it.
+fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, earlier: &[VolumeMount]) {
     let VolumeMount { name, mount_path, size, replicas, replication_interval, max_lag, .. } =
         volume;
     found.check_name(name);
     found.check(
-        before.iter().all(|other| other.name != *name),
+        earlier.iter().all(|other| other.name != *name),
         "name",
         format_args!("{name:?} is listed twice"),
     );
@@ -400,7 +404,7 @@ fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, before: &[Volu
         problem,
     );
 
-    if let Some(other) = before.iter().find(|other| paths_overlap(&other.mount_path, mount_path)) {
+    if let Some(other) = earlier.iter().find(|other| paths_overlap(&other.mount_path, mount_path)) {
         found.add("mountPath", format!("overlaps with the mount at {:?}", other.mount_path));
     }
 }

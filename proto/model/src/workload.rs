@@ -121,6 +121,8 @@ impl Workload {
                     .map_or(0, |policy| policy.max_replicas);
                 let replicas = spec.replicas.max(autoscaled);
 
+                // A start-first update runs extra (surge) tasks. Count those of a future update or
+                // of the current one, whichever has more.
                 let surge = if spec.update.order == UpdateOrder::StartFirst {
                     spec.update.parallelism
                 } else {
@@ -129,6 +131,7 @@ impl Workload {
                 replicas + surge.min(replicas).max(self.surge())
             }
             WorkloadKind::Daemon | WorkloadKind::Job => self.wanted(),
+            // A cron job needs no user to start its next run, so it counts even between runs.
             WorkloadKind::Cron => spec.replicas,
         }
     }

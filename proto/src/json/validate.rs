@@ -41,6 +41,7 @@ const TIME_MS_MAX: u64 = u64::MAX / 1000;
 
 type Result = std::result::Result<(), ValidationError>;
 
+/// Truncates what may be oversized in an agent's message, and fails if the message is invalid.
 pub(super) fn agent_message(message: &mut AgentMessage) -> Result {
     match message {
         AgentMessage::Hello(hello) => {
@@ -171,6 +172,7 @@ pub fn check_image_name(reference: &str, digest: &str) -> Result {
     Ok(())
 }
 
+/// Truncates the free-form text and the lists in a report.
 fn bound_report(report: &mut Report) {
     for task in &mut report.tasks {
         bound_task_report(task);

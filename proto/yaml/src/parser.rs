@@ -112,10 +112,15 @@ struct Anchor {
 }
 
 impl Builder {
+    /// Adds one event of the YAML parser to the tree. Every value is first pushed on the stack of
+    /// open values. A list or a mapping stays there until its end event, and any other is closed at
+    /// once.
     fn handle_event(&mut self, event: &Event<'_>, position: Position) -> Result<()> {
+        // An alias counts with the whole size and depth of the value that it copies.
         let (value, bytes, depth) = match event {
             Event::Scalar(text, style, ..) => (scalar(text, *style), text.len(), 0),
             Event::Alias(id) => {
+                // An anchor is recorded only once its value is closed.
                 let Some(anchor) = self.anchors.get(id) else {
                     return Err(error_at(position, "an alias can't be inside its anchor"));
                 };
@@ -148,6 +153,7 @@ impl Builder {
         if matches!(event, Event::Scalar(..) | Event::Alias(_)) { self.close() } else { Ok(()) }
     }
 
+    /// Completes the innermost open value, and adds it to its parent, or else to the documents.
     fn close(&mut self) -> Result<()> {
         let Some(partial) = self.open.pop() else { return Ok(()) };
         let PartialNode { mut node, children, anchor, bytes_before, depth } = partial;

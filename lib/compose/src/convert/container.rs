@@ -70,29 +70,32 @@ const START_PERIOD_MIN: Duration = Duration::from_secs(300);
 /// Maximum `failureThreshold` of a probe.
 const FAILURE_THRESHOLD_MAX: u64 = 100;
 
+/// Sets the container's name, image and pull policy, and records the image's build if it has one.
 fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let node = service.node;
     to.set("name", node.with_text(sanitize_name(service.name)));
     let image = match (node.find("image"), node.find("build")) {
         (Some(image), _) => image.with_text(image.text()?),
-        // Images have no namespace.
+        // Image names are cluster-wide, so the default name includes the project's.
         (None, Some(build)) => build
             .with_text(sanitize_name(&format!("{}-{}", cx.merged.name, service.name)) + ":latest"),
         (None, None) => return Err(node.diagnostic("either `image` or `build` is required")),
     };
     to.set("image", image.clone());
 
-    if let Some(written) = node.find("build") {
+    if let Some(build_section) = node.find("build") {
         let always = node.text_at("pull_policy")? == Some("build");
-        cx.builds.push(ImageBuild { always, ..build(written, image.text()?)? });
-        to.set("imagePullPolicy", written.with_text("never"));
+        cx.builds.push(ImageBuild { always, ..build(build_section, image.text()?)? });
+        // A built image doesn't come from a registry.
+        to.set("imagePullPolicy", build_section.with_text("never"));
     } else if let Some(policy) = node.find("pull_policy") {
-        let word = if policy.text()?.starts_with("every_") {
+        // Dray has no periodic pulls, so a policy such as `every_12h` always pulls.
+        let pull_policy = if policy.text()?.starts_with("every_") {
             "always"
         } else {
             choice(policy, &PULL_POLICIES)?
         };
-        to.set("imagePullPolicy", policy.with_text(word));
+        to.set("imagePullPolicy", policy.with_text(pull_policy));
     }
 
     Ok(())
@@ -298,25 +301,30 @@ fn health_command(test: &Node) -> Result<Option<Node>> {
     }
 }
 
+/// Converts a Compose `healthcheck` to a probe that runs `command`. As in Docker, a duration or a
+/// retry count of zero stands for the default.
 fn probe(check: &Node, command: Node) -> Result<Node> {
-    let time =
+    let duration_at =
         |key| Ok(check.find(key).map(units::duration).transpose()?.filter(|time| !time.is_zero()));
-    let interval = time("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL);
-    let timeout = time("timeout")?;
+    let interval = duration_at("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL);
+    let timeout = duration_at("timeout")?;
 
     // A probe's timeout can't exceed its interval, so raise the interval rather than shorten the
     // configured timeout.
-    let every = interval.max(timeout.unwrap_or_default());
+    let probe_interval = interval.max(timeout.unwrap_or_default());
     let mut probe = check.with_keys(&[]);
     probe.set("exec.command", command);
-    probe.set("interval", units::with_time(check, every));
+    probe.set("interval", units::with_time(check, probe_interval));
     probe.set(
         "timeout",
-        units::with_time(check, timeout.unwrap_or(DEFAULT_HEALTH_INTERVAL).min(every)),
+        units::with_time(check, timeout.unwrap_or(DEFAULT_HEALTH_INTERVAL).min(probe_interval)),
     );
     probe.set(
         "startPeriod",
-        units::with_time(check, time("start_period")?.unwrap_or_default().max(START_PERIOD_MIN)),
+        units::with_time(
+            check,
+            duration_at("start_period")?.unwrap_or_default().max(START_PERIOD_MIN),
+        ),
     );
 
     if let Some(retries @ 1..) = check.find("retries").map(Node::number).transpose()? {

@@ -13,6 +13,8 @@ pub(super) const STEPS: &[ConvertStep] = &[kind, update, restart, stop, placemen
 /// An `update.parallelism` high enough to replace all tasks at once.
 const ALL_AT_ONCE: u64 = 10_000;
 
+/// Sets the workload's type and its number of replicas. A service that another one waits for to
+/// complete becomes a job.
 fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let node = service.node;
     let modes = [("replicated", "service"), ("global", "daemon"), ("replicated-job", "job")];
@@ -38,15 +40,18 @@ fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     Ok(())
 }
 
+/// Converts `deploy.update_config` to the workload's update policy.
 fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let Some(config) = service.node.find("deploy.update_config") else { return Ok(()) };
+    // Dray has one waiting time, `minReady`, where Compose has two.
     let times = ["delay", "monitor"].into_iter().filter_map(|key| config.find(key));
     if let Some(longest) = times.map(units::duration).collect::<Result<Vec<_>>>()?.into_iter().max()
     {
         spec.set("update.minReady", units::with_time(config, longest));
     }
 
-    let at_once = |node: &Node| {
+    // In Compose, a parallelism of zero updates all containers at once.
+    let parallelism = |node: &Node| {
         Ok(node.with_plain(Some(node.number()?).filter(|count| *count > 0).unwrap_or(ALL_AT_ONCE)))
     };
     let order = |node: &Node| {
@@ -63,7 +68,7 @@ fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result
         config,
         spec,
         &[
-            ("parallelism", "update.parallelism", at_once),
+            ("parallelism", "update.parallelism", parallelism),
             ("order", "update.order", order),
             ("failure_action", "update.onFailure", action),
         ],
@@ -134,6 +139,7 @@ fn short_restart(node: &Node) -> Result<Node> {
     Ok(policy)
 }
 
+/// Converts a `deploy.restart_policy` mapping, the long form of `restart`, to a restart policy.
 fn long_restart(node: &Node) -> Result<Node> {
     let modes = [
         ("none", "never"),
@@ -145,6 +151,8 @@ fn long_restart(node: &Node) -> Result<Node> {
     let mode = node.find("condition").map_or(Ok("always"), |word| choice(word, &modes))?;
     let mut policy = node.with_keys(&[("mode", mode)]);
 
+    // Compose's delay is constant, so it becomes both the first and the longest backoff. It may be
+    // zero, which a manifest doesn't allow, hence the minimum.
     let delay = |node: &Node| {
         Ok(units::with_time(node, units::duration(node)?.max(Duration::from_millis(100))))
     };
@@ -196,7 +204,7 @@ fn placement(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Re
 /// Copies a Compose service's labels to the workload, skipping those that are invalid in Dray. Most
 /// of those configure tools that query the Docker API, such as Traefik.
 pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut Node) -> Result {
-    let fits = |text: &str| {
+    let is_valid = |text: &str| {
         text.len() <= 63 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
     };
     for (name, node) in
@@ -205,7 +213,7 @@ pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut N
         let value = if node.is_null() { "" } else { node.text()? };
         if name == PROJECT_LABEL {
             cx.report.warn(node, "ignored: this label is reserved for the project name");
-        } else if fits(name) && fits(value) {
+        } else if is_valid(name) && is_valid(value) {
             *labels.slot(name) = node.with_text(value);
         } else {
             cx.report.warn(

@@ -35,18 +35,20 @@ pub(super) struct ServiceGroup<'a> {
 /// Partitions the Compose services into groups that each become one workload, returned in
 /// dependency order.
 pub(super) fn all<'a>(services: &'a [Service<'a>]) -> Result<Vec<ServiceGroup<'a>>> {
+    // Each set has indexes into `services`. A service merges all earlier sets that have a member
+    // with which it must share a task.
     let mut sets: Vec<Vec<usize>> = Vec::new();
-    for (at, service) in services.iter().enumerate() {
+    for (index, service) in services.iter().enumerate() {
         let joined = sets.extract_if(.., |set| {
             set.iter().any(|earlier| must_share_task(service, &services[*earlier]))
         });
-        let mut set: Vec<usize> = joined.flatten().chain([at]).collect();
+        let mut set: Vec<usize> = joined.flatten().chain([index]).collect();
         set.sort_unstable();
         sets.push(set);
     }
 
     let groups = sets.iter().map(|set| {
-        let members: Vec<_> = set.iter().map(|at| &services[*at]).collect();
+        let members: Vec<_> = set.iter().map(|index| &services[*index]).collect();
         let primary = primary_service(members.iter().copied()).map_or("", |service| service.name);
         ServiceGroup { name: workload_name(primary), members }
     });
@@ -222,13 +224,14 @@ impl<'a> ServiceGroup<'a> {
                 continue;
             }
 
+            // A sidecar keeps its own restart policy, so its restart keys aren't ignored.
             let restart_keys: &[&str] = if self.is_sidecar(service) { &[] } else { &RESTART_KEYS };
             for key in TASK_LEVEL_KEYS.iter().chain(restart_keys) {
-                if let Some(own) =
-                    service.node.find(key).filter(|own| Some(*own) != main.node.find(key))
+                if let Some(setting) =
+                    service.node.find(key).filter(|setting| Some(*setting) != main.node.find(key))
                 {
                     report.warn(
-                        own,
+                        setting,
                         format!(
                             "ignored: the setting of service {} applies to the whole task",
                             main.name

@@ -91,29 +91,31 @@ pub(super) fn parse<'a>(inputs: &Inputs<'_>, service: &'a Node) -> Result<Vec<Mo
 /// Returns the mounts that a Compose service inherits from other services through `volumes_from`.
 pub(super) fn inherited<'a>(
     service: &Service<'a>,
-    all: &[Service<'a>],
+    services: &[Service<'a>],
     budget: &Budget,
 ) -> Result<Vec<Mount<'a>>> {
     let mut found = Vec::new();
-    for from in service.node.items_at("volumes_from")? {
-        let (name, mode) = from.text()?.split_once(':').unwrap_or((from.text()?, "rw"));
-        let theirs = all.iter().filter(|other| other.name == name).flat_map(|other| &other.mounts);
-        if theirs.clone().next().is_none() {
-            return Err(from.diagnostic(format!(
+    for entry in service.node.items_at("volumes_from")? {
+        let (name, mode) = entry.text()?.split_once(':').unwrap_or((entry.text()?, "rw"));
+        let offered =
+            services.iter().filter(|other| other.name == name).flat_map(|other| &other.mounts);
+        if offered.clone().next().is_none() {
+            return Err(entry.diagnostic(format!(
                 "service {name:?} not found or has no `volumes`; volumes declared only by an \
                  image cannot be shared"
             )));
         }
 
-        for mount in theirs {
-            // The mount is converted again for this service, which may copy all of its values.
+        for mount in offered {
+            // The mount is converted again for this service, which may copy XALL of its values.
             budget.spend_on(mount.node)?;
+            // The service's own mount wins over an inherited one at the same path.
             if service.mounts.iter().all(|own| own.target != mount.target) {
                 found.push(Mount { read_only: mount.read_only || mode == "ro", ..mount.clone() });
             }
         }
         if found.len() > ITEMS_MAX {
-            return Err(from.diagnostic(format!("the service has more than {ITEMS_MAX} mounts")));
+            return Err(entry.diagnostic(format!("the service has more than {ITEMS_MAX} mounts")));
         }
     }
 
@@ -149,9 +151,11 @@ fn bind_source(inputs: &Inputs<'_>, source: &Node, service: &Node) -> Result<Mou
     })
 }
 
+/// Adds each of a service's mounts to the container `to`. A mount that fails is reported, and the
+/// others are still converted.
 pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     for mount in &service.mounts {
-        let done = match &mount.source {
+        let result = match &mount.source {
             MountSource::Named(_) | MountSource::Anonymous | MountSource::Empty(_) => {
                 volume(cx, service, mount, to)
             }
@@ -169,26 +173,33 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             }
         };
 
-        cx.report.keep(done);
+        cx.report.keep(result);
     }
 
     Ok(())
 }
 
+/// Adds a named or anonymous volume, or one that replaces an empty bind mount, to the container
+/// `to`.
 fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &mut Node) -> Result {
     let node = mount.node;
-    let mut around = service.mounts.iter().filter(|outer| mount.is_nested_in(outer));
+    let mut enclosing = service.mounts.iter().filter(|outer| mount.is_nested_in(outer));
+    // In Docker, such an anonymous volume usually just keeps the image's files visible inside a
+    // bind mount.
     if mount.source == MountSource::Anonymous
-        && (around.clone().next().is_some() || mount.target.ends_with("/node_modules"))
+        && (enclosing.clone().next().is_some() || mount.target.ends_with("/node_modules"))
     {
         cx.report.warn(node, "ignored: an empty volume would hide the existing files at this path");
         return Ok(());
     }
 
-    // This comes first, because a file that is missing would otherwise pass for a nested volume.
+    // Name the volume before the check for nesting. A bind mount of a missing file looks like an
+    // empty directory, and would otherwise be reported as a nested volume.
     let (name, definition) = match &mount.source {
         MountSource::Named(name) => (sanitize_name(name), cx.defined("volumes", name, node)?),
         MountSource::Empty(path) => (directory_name(cx.inputs, mount, path)?, node),
+        // An anonymous volume is named after the service that declares it, which is the second part
+        // of `services.NAME.volumes`, and after its path.
         _ => (
             sanitize_name(&format!(
                 "{}{}",
@@ -199,7 +210,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
         ),
     };
 
-    if let Some(outer) = around.find(|outer| outer.is_volume()) {
+    if let Some(outer) = enclosing.find(|outer| outer.is_volume()) {
         return Err(node.diagnostic(format!(
             "not supported: nested volumes; remove this entry to store these files in the volume \
              at {}",
@@ -215,6 +226,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     }
 
     let mut volume = node.with_keys(&[("name", &name), ("mountPath", mount.target)]);
+    // Docker populates a new volume from the image, but never a bind mount.
     if !matches!(mount.source, MountSource::Empty(_)) && !node.is_on("volume.nocopy")? {
         volume.set("fromImage", node.with_plain(true));
     }
@@ -254,6 +266,8 @@ fn directory_name(inputs: &Inputs<'_>, mount: &Mount<'_>, path: &Path) -> Result
     Ok(sanitize_name(&format!("dir-{}", relative.display())))
 }
 
+/// Adds a bind mount of a node's directory to the container `to`, or explains why `path` can't be
+/// mounted.
 fn host_path(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node) -> Result {
     let node = mount.node;
     if matches!(path, "/etc/localtime" | "/etc/timezone") {
@@ -280,13 +294,15 @@ fn host_path(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node)
         ));
     }
 
-    let offer = format!("host_paths = [\"{path}{}\"]", if mount.read_only { "" } else { ":rw" });
-    cx.report
-        .warn(node, format!("requires a node with {offer} in node-agent.toml (see docs/data.md)"));
+    let setting = format!("host_paths = [\"{path}{}\"]", if mount.read_only { "" } else { ":rw" });
+    cx.report.warn(
+        node,
+        format!("requires a node with {setting} in node-agent.toml (see docs/data.md)"),
+    );
 
-    let mut wanted = node.with_keys(&[("path", path), ("mountPath", mount.target)]);
-    wanted.set("readOnly", node.with_plain(mount.read_only));
-    to.push("hostPaths", wanted);
+    let mut entry = node.with_keys(&[("path", path), ("mountPath", mount.target)]);
+    entry.set("readOnly", node.with_plain(mount.read_only));
+    to.push("hostPaths", entry);
 
     Ok(())
 }

@@ -13,24 +13,27 @@ const DEFAULT: &str = "default";
 /// The cost of adding an alias, besides its name. Every workload has those of all its peers.
 const ALIAS_BYTES: usize = 64;
 
+/// Sets the network policy and host aliases in a group's workload spec. As in Docker, only services
+/// that share a network with the group may connect to it.
 pub(super) fn connect(
     cx: &mut Context<'_>,
     group: &ServiceGroup<'_>,
     groups: &[ServiceGroup<'_>],
     spec: &mut Node,
 ) -> Result {
-    let own: Vec<_> = group.active().flat_map(networks).collect();
-    let mut is_open = false;
-    let mut is_sealed = true;
-    for (name, node) in &own {
+    let joined: Vec<_> = group.active().flat_map(networks).collect();
+    let mut has_external_network = false;
+    let mut are_all_internal = true;
+    for (name, node) in &joined {
         let definition = match cx.defined("networks", name, node) {
+            // The default network needs no definition.
             Err(_) if *name == DEFAULT => &Node::default(),
             found => found?,
         };
-        is_sealed &= definition.is_on("internal")?;
+        are_all_internal &= definition.is_on("internal")?;
 
         if is_external(definition)? {
-            is_open = true;
+            has_external_network = true;
             cx.report.warn(
                 definition,
                 "services on an external network accept connections from every task in the \
@@ -40,16 +43,16 @@ pub(super) fn connect(
         }
     }
 
-    let names = own.iter().map(|(name, _)| *name).collect();
+    let names = joined.iter().map(|(name, _)| *name).collect();
     let peers = add_peer_aliases(&names, groups, spec, cx.inputs.budget)?;
-    if !is_open {
+    if !has_external_network {
         spec.set("allowFrom", spec.with_texts(peers));
     }
 
     // In Docker a service is reachable before it is healthy, and some services need each other to
     // become healthy.
     spec.set("unreadyFallback", spec.with_plain(true));
-    if is_sealed {
+    if are_all_internal {
         spec.set("egress", spec.with_text("none"));
     }
 
@@ -84,10 +87,10 @@ fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
     }
 }
 
-/// Adds the names of every Compose service that is on one of the `own` networks to the spec's
+/// Adds the names of every Compose service that is on one of `own_networks` to the spec's
 /// `hostAliases`. Returns the names of those services' workloads.
 fn add_peer_aliases<'g>(
-    own: &BTreeSet<&str>,
+    own_networks: &BTreeSet<&str>,
     groups: &'g [ServiceGroup<'_>],
     spec: &mut Node,
     budget: &Budget,
@@ -96,16 +99,16 @@ fn add_peer_aliases<'g>(
     for (group, service) in
         groups.iter().flat_map(|group| group.members.iter().map(move |service| (group, service)))
     {
-        let shared = networks(service).into_iter().filter(|(name, _)| own.contains(name));
-        peers.extend(shared.map(|(_, joined)| (group.name.as_str(), service, joined)));
+        let shared = networks(service).into_iter().filter(|(name, _)| own_networks.contains(name));
+        peers.extend(shared.map(|(_, attachment)| (group.name.as_str(), service, attachment)));
     }
 
-    // If two services have the same alias, an active one wins.
+    // A later alias overwrites an earlier one. Active services sort last, so they win.
     peers.sort_by_key(|(_, service, _)| service.is_active);
-    for (workload, service, joined) in &peers {
+    for (workload, service, attachment) in &peers {
         let names =
             ["container_name", "hostname"].into_iter().filter_map(|key| service.node.find(key));
-        for alias in names.chain(joined.items_at("aliases")?) {
+        for alias in names.chain(attachment.items_at("aliases")?) {
             budget.spend(ALIAS_BYTES + alias.text()?.len())?;
             add_host(spec, alias.text()?, alias.with_text(*workload));
         }
@@ -114,7 +117,7 @@ fn add_peer_aliases<'g>(
         add_host(spec, service.name, service.node.with_text(*workload));
     }
 
-    // An alias never shadows the name of an active service.
+    // Add the names of active services again, so that no alias shadows them.
     for (workload, service, _) in peers.iter().filter(|(_, service, _)| service.is_active) {
         add_host(spec, service.name, service.node.with_text(*workload));
     }

@@ -59,8 +59,8 @@ impl Context<'_> {
         bytes: Vec<u8>,
         origin: &Node,
     ) -> Result<String> {
-        let word = kind.manifest_kind();
-        let create = || document(origin, word, name, &self.merged.name);
+        let kind_name = kind.manifest_kind();
+        let create = || document(origin, kind_name, name, &self.merged.name);
         let object = self.objects.entry((kind, name.into())).or_insert_with(create);
         let (section, value) = match str::from_utf8(&bytes) {
             Ok(text) if text.chars().all(|c| c == '\n' || !c.is_control()) => {
@@ -70,9 +70,11 @@ impl Context<'_> {
         };
         let slot = object.slot(section).slot(key);
 
+        // Several services may store the same value. A different value means that two Compose names
+        // have been converted to the same one.
         if !slot.is_null() && *slot != value {
             return Err(origin.diagnostic(format!(
-                "name conflicts with {}: both become {word} {name}; rename one",
+                "name conflicts with {}: both become {kind_name} {name}; rename one",
                 slot.location
             )));
         }
@@ -102,14 +104,15 @@ pub(super) fn secrets_and_configs(
     for (section, kind) in [("secrets", DataKind::Secret), ("configs", DataKind::Config)] {
         for reference in service.node.items_at(section)? {
             let name = reference.required("source")?.text()?;
-            let from = cx
+            let value_reference = cx
                 .defined(section, name, reference)
                 .and_then(|definition| object(cx, kind, name, definition));
-            let Some(from) = cx.report.keep(from) else { continue };
+            let Some(value_reference) = cx.report.keep(value_reference) else { continue };
 
             let mut file = reference.with_keys(&[
                 ("path", reference.required("target")?.text()?),
-                (kind.field(), &from),
+                (kind.field(), &value_reference),
+                // Compose's default, which an explicit `mode` replaces below.
                 ("mode", "0444"),
             ]);
             copy_fields(reference, &mut file, &[("mode", "mode", units::mode)])?;
@@ -130,6 +133,7 @@ pub(super) fn secrets_and_configs(
 /// `configs`, unless it is `external`. Returns the reference to its value, `NAME/KEY`.
 fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -> Result<String> {
     if is_external(definition)? {
+        // `external.name` is the older spelling of `name`.
         let name =
             definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
         let object = sanitize_name(name);
@@ -192,9 +196,10 @@ pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut 
     Ok(())
 }
 
+/// Reads the variables of a service's `env_file` entries. A later file overrides an earlier one.
 fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<String, Node>> {
     let inputs = cx.inputs;
-    let mut all = BTreeMap::<String, Node>::new();
+    let mut variables = BTreeMap::<String, Node>::new();
     for file in service.node.items_at("env_file")? {
         let path = resolve_path(file.required("path")?)?;
         if !inputs.exists(&path) && !file.find("required").map_or(Ok(true), Node::flag)? {
@@ -205,23 +210,24 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
         let text = inputs.text(&path, &file.location)?;
         let is_raw =
             file.find("format").map_or(Ok(false), |format| choice(format, &[("raw", true)]))?;
-        let known = |name: &str| {
-            let earlier = || Some(all.get(name)?.text().ok()?.to_owned());
+        // A value may refer to the project's variables, or else to those of earlier files.
+        let look_up = |name: &str| {
+            let earlier = || Some(variables.get(name)?.text().ok()?.to_owned());
             cx.merged.variables.get(name).or_else(|| inputs.budget.variable(earlier))
         };
-        let found = if is_raw {
+        let parsed = if is_raw {
             dotenv::parse_raw(&text, inputs.budget)?
         } else {
-            dotenv::parse(&inputs.location(&path), &text, &known, inputs.budget)?
+            dotenv::parse(&inputs.location(&path), &text, &look_up, inputs.budget)?
         };
 
-        if all.len() + found.len() > ITEMS_MAX {
+        if variables.len() + parsed.len() > ITEMS_MAX {
             return Err(file.diagnostic(format!("the service has more than {ITEMS_MAX} variables")));
         }
-        all.extend(found.into_iter().map(|(name, value)| (name, file.with_text(value))));
+        variables.extend(parsed.into_iter().map(|(name, value)| (name, file.with_text(value))));
     }
 
-    Ok(all)
+    Ok(variables)
 }
 
 fn looks_secret(name: &str, value: &str) -> bool {

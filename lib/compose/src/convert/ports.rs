@@ -14,19 +14,18 @@ use crate::report::Diagnostics;
 /// Maximum number of ports in a port range.
 const PORT_RANGE_MAX: usize = 1024;
 
+/// Adds a service's ports to the container `to`, each combination of port and protocol once.
 pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut ports = Vec::new();
-    for written in service.node.items_at("ports")? {
-        let found = convert_entry(written, cx.report);
+    for entry in service.node.items_at("ports")? {
+        let found = convert_entry(entry, cx.report);
         ports.extend(cx.report.keep(found).unwrap_or_default());
         if ports.len() > ENTRIES_MAX {
-            return Err(
-                written.diagnostic(format!("the service has more than {ENTRIES_MAX} ports"))
-            );
+            return Err(entry.diagnostic(format!("the service has more than {ENTRIES_MAX} ports")));
         }
     }
 
-    // If two entries have the same port, keep the one that publishes it.
+    // Of two entries for the same port, the first is kept. So put those that publish it first.
     ports.sort_by_key(|port| port.find("publish").is_none());
     for port in ports {
         let is_same = |other: &&Node| {
@@ -69,32 +68,34 @@ pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
     }
 }
 
-fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
-    let targets = range(written.required("target")?)?;
-    let mut published = published(written, report)?;
+/// Converts one entry of `ports`, which may be a range, to one manifest port per container port.
+fn convert_entry(entry: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
+    let targets = range(entry.required("target")?)?;
+    let mut published = published(entry, report)?;
+    // A single container port may have a range of host ports, and is published on the first.
     if published
         .as_ref()
         .is_some_and(|published| targets.len() > 1 && published.len() != targets.len())
     {
         return Err(
-            written.diagnostic("the host and container port ranges must have the same length")
+            entry.diagnostic("the host and container port ranges must have the same length")
         );
     }
 
-    let protocol = written.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
-    let is_udp = choice(&written.with_text(protocol), &[("tcp", false), ("udp", true)])?;
-    let name = written.text_at("name")?.map(sanitize_name);
+    let protocol = entry.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
+    let is_udp = choice(&entry.with_text(protocol), &[("tcp", false), ("udp", true)])?;
+    let name = entry.text_at("name")?.map(sanitize_name);
     let ports = targets.map(|target| {
-        let mut port = written.with_keys(&[]);
-        port.set("port", written.with_plain(target));
+        let mut port = entry.with_keys(&[]);
+        port.set("port", entry.with_plain(target));
         if is_udp {
-            port.set("protocol", written.with_text("udp"));
+            port.set("protocol", entry.with_text("udp"));
         }
         if let Some(name) = &name {
-            port.set("name", written.with_text(name));
+            port.set("name", entry.with_text(name));
         }
         if let Some(publish) = published.as_mut().and_then(Iterator::next) {
-            port.set("publish", written.with_plain(publish));
+            port.set("publish", entry.with_plain(publish));
         }
 
         port
@@ -105,33 +106,29 @@ fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> 
 
 /// Returns the node ports that an entry of a Compose service's `ports` publishes, or `None` if it
 /// publishes none.
-fn published(written: &Node, report: &mut Diagnostics) -> Result<Option<RangeInclusive<u16>>> {
-    let address = written.text_at("host_ip")?.unwrap_or("0.0.0.0").trim_matches(['[', ']']);
-    let address: IpAddr = address
-        .parse()
-        .map_err(|_| written.diagnostic(format!("invalid IP address {address:?}")))?;
+fn published(entry: &Node, report: &mut Diagnostics) -> Result<Option<RangeInclusive<u16>>> {
+    let address = entry.text_at("host_ip")?.unwrap_or("0.0.0.0").trim_matches(['[', ']']);
+    let address: IpAddr =
+        address.parse().map_err(|_| entry.diagnostic(format!("invalid IP address {address:?}")))?;
 
-    let why = match written
-        .find("published")
-        .map(range)
-        .transpose()?
-        .filter(|ports| *ports.start() > 0)
-    {
-        _ if address.is_loopback() => {
-            "the port would be exposed to the whole network, not just localhost"
-        }
-        _ if !address.is_unspecified() => {
-            return Err(written.diagnostic(
+    // A host port of zero, like a missing one, asks Docker for a random port.
+    let why =
+        match entry.find("published").map(range).transpose()?.filter(|ports| *ports.start() > 0) {
+            _ if address.is_loopback() => {
+                "the port would be exposed to the whole network, not just localhost"
+            }
+            _ if !address.is_unspecified() => {
+                return Err(entry.diagnostic(
                 "not supported: ports are published on all addresses of all nodes; remove the host \
                  IP to accept this",
             ));
-        }
-        None => "Dray does not assign random host ports",
-        Some(ports) => return Ok(Some(ports)),
-    };
+            }
+            None => "Dray does not assign random host ports",
+            Some(ports) => return Ok(Some(ports)),
+        };
 
     report.warn(
-        written,
+        entry,
         format!(
             "not published: {why}; use `clusterctl port-forward` to reach it from this machine"
         ),

@@ -48,6 +48,7 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
 
     for service in services.iter().filter(|service| service.is_active) {
         for dependency in &service.dependencies {
+            // Further errors would be dropped, so don't spend time on finding them.
             if !cx.report.is_full() {
                 cx.report.keep(check_dependency(dependency, &services));
             }
@@ -58,14 +59,17 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
         let names: Vec<_> = cycle.iter().map(|service| service.name).collect();
         format!("dependency cycle between services: {}", names.join(" -> "))
     })?;
-    for at in 0..services.len() {
-        let mut all = services.iter().flat_map(|service| &service.dependencies);
-        let ends = all.any(|need| {
-            need.on == services[at].name && need.condition == DependencyCondition::Completed
+    // Fill in what depends on other services. In dependency order, a service's mounts are complete
+    // before another one inherits them.
+    for index in 0..services.len() {
+        let mut dependencies = services.iter().flat_map(|service| &service.dependencies);
+        let is_awaited_to_complete = dependencies.any(|dependency| {
+            dependency.on == services[index].name
+                && dependency.condition == DependencyCondition::Completed
         });
-        let borrowed = mounts::inherited(&services[at], &services, cx.inputs.budget)?;
-        services[at].runs_to_completion = ends;
-        services[at].mounts.extend(borrowed);
+        let inherited = mounts::inherited(&services[index], &services, cx.inputs.budget)?;
+        services[index].runs_to_completion = is_awaited_to_complete;
+        services[index].mounts.extend(inherited);
 
         if services.iter().map(|service| service.mounts.len()).sum::<usize>() > ITEMS_MAX {
             return Err(root.diagnostic(format!("the services have more than {ITEMS_MAX} mounts")));
@@ -99,32 +103,34 @@ impl<'a> Service<'a> {
     }
 }
 
-/// Sorts items topologically, dependencies first. `describe` builds the error message for a cycle.
+/// Sorts items topologically, dependencies first. `waits_for(a, b)` returns the YAML node that
+/// makes `a` depend on `b`, if any. `describe` builds the error message for a cycle.
 pub(super) fn topological_sort<'n, T>(
-    mut left: Vec<T>,
+    mut unsorted: Vec<T>,
     waits_for: impl Fn(&T, &T) -> Option<&'n Node>,
     describe: impl Fn(&[&T]) -> String,
 ) -> Result<Vec<T>> {
     let mut sorted = Vec::new();
-    while !left.is_empty() {
-        let awaited = |at: usize| {
-            (0..left.len()).find_map(|next| Some((next, waits_for(&left[at], &left[next])?)))
+    while !unsorted.is_empty() {
+        let first_dependency = |at: usize| {
+            (0..unsorted.len())
+                .find_map(|next| Some((next, waits_for(&unsorted[at], &unsorted[next])?)))
         };
 
         // Follow dependencies from the first item until reaching one that has none, or a cycle.
-        let mut way = Vec::new();
+        let mut chain = Vec::new();
         let mut at = 0;
-        while let Some((next, node)) = awaited(at) {
-            way.push(at);
-            if let Some(begin) = way.iter().position(|seen| *seen == next) {
+        while let Some((next, node)) = first_dependency(at) {
+            chain.push(at);
+            if let Some(cycle_start) = chain.iter().position(|seen| *seen == next) {
                 let cycle: Vec<_> =
-                    way[begin..].iter().chain([&next]).map(|at| &left[*at]).collect();
+                    chain[cycle_start..].iter().chain([&next]).map(|at| &unsorted[*at]).collect();
                 return Err(node.diagnostic(describe(&cycle)));
             }
             at = next;
         }
 
-        sorted.push(left.remove(at));
+        sorted.push(unsorted.remove(at));
     }
 
     Ok(sorted)
@@ -172,8 +178,10 @@ fn check_profiles(cx: &Context<'_>, services: &[Service<'_>]) -> Result {
     }
 }
 
+/// Returns the services that a service depends on: those in `depends_on`, and those that `links`,
+/// `volumes_from`, `network_mode` and `pid` name.
 fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
-    let plain = |on, node| Dependency {
+    let on_start = |on, node| Dependency {
         on,
         node,
         condition: DependencyCondition::Started,
@@ -187,18 +195,18 @@ fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
             .find("condition")
             .map_or(Ok(DependencyCondition::Started), |word| choice(word, &CONDITIONS))?;
         let required = node.find("required").map_or(Ok(true), Node::flag)?;
-        found.push(Dependency { condition, required, ..plain(on.as_str(), node) });
+        found.push(Dependency { condition, required, ..on_start(on.as_str(), node) });
     }
 
     for node in service.items_at("links")?.iter().chain(service.items_at("volumes_from")?) {
-        found.push(plain(node.text()?.split(':').next().unwrap_or_default(), node));
+        found.push(on_start(node.text()?.split(':').next().unwrap_or_default(), node));
     }
 
     for node in ["network_mode", "pid"].into_iter().filter_map(|key| service.find(key)) {
         found.extend(
             node.text()?
                 .strip_prefix("service:")
-                .map(|on| Dependency { shares_task: true, ..plain(on, node) }),
+                .map(|on| Dependency { shares_task: true, ..on_start(on, node) }),
         );
     }
 

@@ -17,14 +17,17 @@ pub(crate) fn parse(
     let mut found = Variables::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
-        let before = &text[..text.len() - rest.len()];
-        let location =
-            || SourceLocation { line: before.matches('\n').count() + 1, column: 1, ..file.clone() };
-        let known =
+        let consumed = &text[..text.len() - rest.len()];
+        let location = || SourceLocation {
+            line: consumed.matches('\n').count() + 1,
+            column: 1,
+            ..file.clone()
+        };
+        let look_up =
             |name: &str| outer(name).or_else(|| budget.variable(|| found.get(name).cloned()));
 
         if let Some((name, value)) =
-            statement(&mut rest, &known).map_err(|problem| location().diagnostic(problem))?
+            statement(&mut rest, &look_up).map_err(|problem| location().diagnostic(problem))?
         {
             budget.spend(VALUE_BYTES)?;
             found.insert(name, value);
@@ -49,10 +52,10 @@ pub(crate) fn parse_raw(text: &str, budget: &Budget) -> Result<Variables> {
 }
 
 /// Consumes one comment or variable definition from the start of `rest`, the unparsed part of an
-/// env file.
+/// env file. Returns the variable's name and value, or `None` if the statement sets nothing.
 fn statement(
     rest: &mut &str,
-    known: Lookup<'_>,
+    look_up: Lookup<'_>,
 ) -> std::result::Result<Option<(String, String)>, String> {
     if rest.starts_with('#') {
         take_until(rest, &['\n']);
@@ -64,15 +67,17 @@ fn statement(
         return Err("expected NAME=value".into());
     }
 
+    // A name without a value inherits the variable, if that is set.
     let Some(after) = rest.strip_prefix(['=', ':']) else {
-        return Ok(known(name).map(|value| (name.into(), value)));
+        return Ok(look_up(name).map(|value| (name.into(), value)));
     };
 
     *rest = after.trim_start_matches([' ', '\t']);
-    let written = match rest.chars().next() {
+    let raw_value = match rest.chars().next() {
         Some(quote @ ('"' | '\'')) => {
             quoted(rest, quote).ok_or(format!("the value of {name} has no closing quote"))?
         }
+        // An unquoted value ends at the end of the line, or at a comment.
         _ => take_until(rest, &['\n']).split(" #").next().unwrap_or_default().trim_end().into(),
     };
 
@@ -83,7 +88,7 @@ fn statement(
              'single quotes'"
         )
     };
-    Ok(Some((name.into(), expand(&written, known).map_err(unset)?)))
+    Ok(Some((name.into(), expand(&raw_value, look_up).map_err(unset)?)))
 }
 
 fn take_until<'t>(rest: &mut &'t str, ends: &[char]) -> &'t str {
@@ -93,7 +98,8 @@ fn take_until<'t>(rest: &mut &'t str, ends: &[char]) -> &'t str {
 }
 
 /// Consumes a quoted, possibly multi-line value of an env file. In the result, literal dollar signs
-/// are escaped as `$$` so that interpolation leaves them alone.
+/// are escaped as `$$` so that interpolation leaves them alone. Returns `None` if the closing quote
+/// is missing.
 fn quoted(rest: &mut &str, quote: char) -> Option<String> {
     let mut chars = rest[1..].chars();
     let mut value = String::new();

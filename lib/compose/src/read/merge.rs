@@ -19,7 +19,10 @@ pub(super) fn remove_reset(node: &mut Node) {
     node.children_mut().into_iter().for_each(remove_reset);
 }
 
+/// Merges `over` into `base`, which are both values of `key`. Mappings merge by key, lists are
+/// combined, and anything else is replaced.
 fn merge_at(key: &str, base: &mut Node, over: Node) {
+    // The YAML tags `!reset` and `!override` turn merging off.
     if over.merging != MergeMode::Merge || base.merging == MergeMode::Reset {
         *base = over;
         return;
@@ -36,6 +39,7 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
                 }
             }
         }
+        // A command line is a single value, so it is replaced rather than extended.
         (Value::List(items), Value::List(more))
             if !matches!(key, "command" | "entrypoint" | "test") =>
         {
@@ -43,6 +47,7 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
                 add(key, items, item);
             }
         }
+        // An empty value leaves a collection as it is, but clears `command` and `entrypoint`.
         (Value::Map(_) | Value::List(_), Value::Missing | Value::Null)
             if !matches!(key, "command" | "entrypoint") => {}
         (_, value) => *base = Node { value, ..over },

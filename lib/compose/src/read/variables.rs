@@ -35,6 +35,7 @@ pub(super) fn expand(mut text: &str, variables: Lookup<'_>) -> Result<String, St
                     .ok_or("`${` has no closing `}`; use $$ for a literal dollar sign")?;
                 (braced(&inside[..end], variables)?, &inside[end + 1..])
             }
+            // `$$`, or a `$` that no name follows, is a literal dollar sign.
             (None, ("", rest)) => ("$".into(), rest.strip_prefix('$').unwrap_or(rest)),
             (None, (name, rest)) => (braced(name, variables)?, rest),
         };
@@ -77,6 +78,7 @@ fn braced(inside: &str, variables: Lookup<'_>) -> Result<String, String> {
     let (name, rest) = split_name(inside);
     // The operators with a colon treat an empty value as unset.
     let value = variables(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
+    // Match on the operator with its argument, if any, and on the variable's value.
     match (rest.strip_prefix(':').unwrap_or(rest).split_at_checked(1), value) {
         _ if name.is_empty() => Err(FORMS.into()),
         (None, Some(value)) if rest.is_empty() => Ok(value),

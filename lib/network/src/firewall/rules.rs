@@ -75,9 +75,11 @@ pub(super) fn added_instances(
     (updated == *wanted).then_some(added)
 }
 
-/// Renders the chains that make a UDP reply come from the floating IP that a client in the cluster
-/// has asked. A server on the wildcard address answers such a client from its task's address.
+/// Renders the chains that make a UDP reply come from the floating IP to which a client in the
+/// cluster sent its request. Without them, a server that is bound to the wildcard address would
+/// answer from its task's address.
 fn floating_replies(node: &Node<'_>, rules: &FirewallRules) -> String {
+    // Maps each task's address to its floating IP, if that has UDP ports.
     let mut pairs = Vec::new();
     for (address, floating) in &rules.floating {
         if floating.ports.iter().any(|(transport, _)| *transport == Transport::Udp) {
@@ -91,6 +93,9 @@ fn floating_replies(node: &Node<'_>, rules: &FirewallRules) -> String {
 
     let pairs = pairs.join(", ");
     let range = node.spec.overlay.trunc();
+    // `floating_requests` records each request in `asked`. `floating_replies` rewrites the source
+    // of a reply that matches one. Only a datagram's first fragment has ports, so `fragmented`
+    // remembers the datagram for its later fragments.
     format!(
         r#"
 table bridge dray {{
@@ -185,17 +190,21 @@ fn admitted(clients_by_task: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>) -> String 
 
 /// Renders the nftables `bridge` table, which filters Ethernet frames between bridge ports.
 fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
+    // The node's own MAC address. A frame that is addressed to it goes up to the node.
     let own = Mac::of(node.spec.overlay.addr());
-    let senders = |task: Ipv4Addr| {
+    // The pairs of source MAC and IP address that a task may use. `owners` ties them to the
+    // instance's veth. `senders` has no interface, because the node itself sends buffered frames.
+    let sources_of = |task: Ipv4Addr| {
         addresses_of(rules, task).map(move |address| format!("{} . {address}", Mac::of(task)))
     };
     let owners = rules.instances.iter().flat_map(|(instance, task)| {
-        senders(*task).map(move |sender| format!("\"{}\" . {sender}", host_end_name(instance)))
+        sources_of(*task).map(move |sender| format!("\"{}\" . {sender}", host_end_name(instance)))
     });
     let owners = set("owners", "ifname . ether_addr . ipv4_addr", owners);
 
     let tasks: BTreeSet<Ipv4Addr> = rules.instances.values().copied().collect();
-    let senders = set("senders", "ether_addr . ipv4_addr", tasks.into_iter().flat_map(senders));
+    let senders = set("senders", "ether_addr . ipv4_addr", tasks.into_iter().flat_map(sources_of));
+    // A task is "closed" if it has an ingress policy.
     let closed = set(
         "closed",
         "ipv4_addr",
@@ -265,6 +274,8 @@ table bridge dray {{
 fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let nodes = set("nodes", "ipv4_addr", rules.nodes.keys());
     let gateways = set("gateways", "ipv4_addr", rules.nodes.values());
+    // A task is "closed" if it has an ingress policy, and "sealed" if it may not connect to hosts
+    // outside the cluster.
     let closed = set("closed", "ipv4_addr", rules.ingress_restricted.keys());
     let sealed = set(
         "sealed",
@@ -276,14 +287,16 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let ports =
         rules.published.keys().map(|(transport, port)| format!("{} . {port}", transport.name()));
     let published = set("published", "inet_proto . inet_service", ports);
-    let schedulers = rules.schedulers.iter().filter(|one| one.is_ipv4());
-    let schedulers = schedulers.map(|one| format!("{} . {}", one.ip(), one.port()));
+    let schedulers = rules.schedulers.iter().filter(|scheduler| scheduler.is_ipv4());
+    let schedulers =
+        schedulers.map(|scheduler| format!("{} . {}", scheduler.ip(), scheduler.port()));
     let schedulers = set("schedulers", "ipv4_addr . inet_service", schedulers);
 
     let received = input_chain(node, rules);
     let forwarded = forward_chain(node, rules);
     let NodeSpec { port, resolver, services, .. } = node.spec;
-    // Holds even while the routing rule is missing.
+    // VXLAN must never leave unencrypted, even while the routing rule that sends it through
+    // WireGuard is missing.
     let plain_text = if node.spec.is_encrypted {
         format!("udp dport {port} oifname != \"{WIREGUARD_LINK}\" drop")
     } else {
@@ -336,8 +349,9 @@ table ip dray {{
     )
 }
 
-/// Renders the chain for packets to floating IPs, and its sets. `detours` remembers those that
-/// clients still send to a node that doesn't have the task.
+/// Renders the chain for packets to floating IPs, and its sets. The set `detours` records the
+/// floating IPs for which outside clients still send packets to this node, although the task is on
+/// another.
 fn floating_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let range = node.spec.overlay.trunc();
     let ports = floating_ports(rules);
@@ -366,15 +380,18 @@ fn floating_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     )
 }
 
+/// Renders the chain for packets to the node itself. A rule that doesn't apply is an empty string.
 fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let NodeSpec { port, resolver, overlay, .. } = node.spec;
     let range = overlay.trunc();
+    // Until the nodes are known, VXLAN packets are accepted from any host.
     let unknown_hosts = if rules.nodes.is_empty() {
         String::new()
     } else {
         format!("udp dport {port} ip saddr != @nodes drop")
     };
 
+    // If tasks may reach the node's own services, this rule accepts all that remains.
     let own = if rules.allow_node_access { "accept" } else { "" };
     let unencrypted = if node.spec.is_encrypted {
         format!("udp dport {port} iifname != \"{WIREGUARD_LINK}\" drop")
@@ -411,9 +428,13 @@ fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     )
 }
 
+/// Renders the chain for packets that the node routes from or to tasks. A rule that doesn't apply
+/// is an empty string.
 fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let port = node.spec.port;
+    // The node's own probe packets come from the overlay's first address, which no task has.
     let probe = node.spec.overlay.network();
+    // Traffic that doesn't involve the tasks' bridge is forwarded only if the machine is a router.
     let others = if node.is_router { "accept" } else { "drop" };
     let closed_metadata = if rules.allow_metadata {
         String::new()
@@ -471,7 +492,8 @@ fn nat(node: &Node<'_>, rules: &FirewallRules) -> String {
     let range = node.spec.overlay.trunc();
     let resolver = node.spec.resolver;
 
-    // A UDP reply to the client's real address would come from the floating IP.
+    // The tasks in `here` see their external clients' real addresses. A task with a floating IP is
+    // left out, because its UDP reply to a real address would come from the floating IP.
     let is_floating =
         |task: &&Ipv4Addr| rules.floating.values().any(|floating| floating.task == **task);
     let here = set("here", "ipv4_addr", rules.local_tasks.iter().filter(|task| !is_floating(task)));
@@ -534,15 +556,15 @@ fn list(members: impl IntoIterator<Item = impl Display>) -> String {
 /// Renders the DNAT rule that forwards a published port to its tasks.
 fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> String {
     let transport = transport.name();
-    let inner = published.port;
-    let choice = match published.backends.tasks.as_slice() {
+    let task_port = published.port;
+    let destination = match published.backends.tasks.as_slice() {
         // Without a DNAT rule, the node itself refuses the connection.
         [] => return String::new(),
-        [only] => format!("{only}:{inner}"),
+        [only] => format!("{only}:{task_port}"),
         _ => {
             let backends = backend_table(&published.backends);
             let count = backends.len();
-            let by = if published.backends.sticky {
+            let selector = if published.backends.sticky {
                 // The fixed seed gives the same mapping on all nodes and after every reload.
                 format!("jhash ip saddr mod {count} seed {AFFINITY_HASH_SEED:#x}")
             } else {
@@ -552,12 +574,12 @@ fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> 
             let numbered = backends
                 .iter()
                 .enumerate()
-                .map(|(number, to)| format!("{number} : {to} . {inner}"));
-            format!("{by} map {{ {} }}", numbered.collect::<Vec<_>>().join(", "))
+                .map(|(number, to)| format!("{number} : {to} . {task_port}"));
+            format!("{selector} map {{ {} }}", numbered.collect::<Vec<_>>().join(", "))
         }
     };
 
-    format!("        {transport} dport {port} dnat to {choice}\n")
+    format!("        {transport} dport {port} dnat to {destination}\n")
 }
 
 #[cfg(test)]

@@ -84,6 +84,8 @@ impl Verifier {
         TrustChanges { verifier: self.clone(), changes: self.trust.subscribe() }
     }
 
+    /// Checks that a peer's certificate isn't revoked, and that a trusted CA has signed it.
+    /// `time_ms` is the cluster's time as far as it is known here.
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -98,14 +100,17 @@ impl Verifier {
         }
 
         let time_ms = match &certificate.peer {
-            // The handshake proves that the peer has the key, whoever has signed its certificate.
+            // An enrolled node is known by its key, and the handshake proves that the peer has that
+            // key. So neither the certificate's signer nor its expiry matters.
             Peer::Node(name)
                 if self.is_enrolled.get().is_some_and(|is_enrolled| is_enrolled(name, &key)) =>
             {
                 return Ok(());
             }
-            // A scheduler has the CA's key, so an expiry would protect against nothing.
+            // A scheduler has the CA's key, so an expiry would protect against nothing. Its
+            // certificate is checked as of its first valid moment.
             Peer::Scheduler(_) => certificate.starts_ms,
+            // The known time may lag, so a certificate is never refused for being too new.
             Peer::Node(_) | Peer::User(_) => time_ms.max(certificate.starts_ms),
         };
 

@@ -286,9 +286,10 @@ pub(super) fn for_field(path: &str) -> Option<String> {
         return Some(advice.into());
     }
 
-    // Compose has no containers, so its users write their fields further out.
-    let is_outside = section == "spec" || (section == "template" && name != "restart");
-    if is_outside && let Some(advice) = lookup(FIELDS, "container", name) {
+    // A Compose service has no list of containers, so its users tend to write a container's fields
+    // directly in the spec or the template.
+    let is_outside_container = section == "spec" || (section == "template" && name != "restart");
+    if is_outside_container && let Some(advice) = lookup(FIELDS, "container", name) {
         return Some(format!("{advice}; a container's fields go in `spec.template.containers`"));
     }
 

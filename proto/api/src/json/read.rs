@@ -35,6 +35,8 @@ struct Reader {
 }
 
 impl Reader {
+    /// Reads a mapping as a message of the type `of`. Fields with problems are reported and left
+    /// unset. Returns `None`, after reporting why, if the mapping as a whole can't be read.
     fn message(
         &mut self,
         node: &Node,
@@ -42,12 +44,13 @@ impl Reader {
         path: &str,
     ) -> Option<DynamicMessage> {
         let entries = self.entries(node, path)?;
-        let known_problems = self.problems.len();
+        let earlier_problems = self.problems.len();
         let mut message = DynamicMessage::new(of.clone());
         for (key, value) in entries {
             let path = child(path, key);
             match (of.get_field_by_json_name(key), key.as_str()) {
-                // What `get` has printed can be applied again, even to a later release.
+                // The status is ignored, so that what `get` has printed can be applied again, even
+                // to a later release.
                 (Some(_), "status") if is_object(of) => {}
                 (Some(field), _) => self.field(&mut message, &field, value, &path),
                 (None, "apiVersion" | "kind") if is_object(of) => {
@@ -58,8 +61,8 @@ impl Reader {
         }
 
         // A required field that is missing next to an unknown one is usually the same mistake.
-        let is_clean = self.problems.len() == known_problems;
-        for field in of.fields().filter(|field| is_clean && is_required(field)) {
+        let has_no_problems = self.problems.len() == earlier_problems;
+        for field in of.fields().filter(|field| has_no_problems && is_required(field)) {
             if node.get(field.json_name()).is_none_or(Node::is_null) {
                 self.report(
                     node.location.key,
@@ -75,7 +78,9 @@ impl Reader {
     /// Returns a mapping's entries, after reporting duplicate keys.
     fn entries<'n>(&mut self, node: &'n Node, path: &str) -> Option<&'n [(String, Node)]> {
         let Tree::Map(entries) = &node.value else { return self.expected(MAPPING, node, path) };
-        // In `{password:hunter2}`, the missing space makes the value a part of the key.
+        // In `{password:hunter2}`, the missing space makes the value a part of the key. Where
+        // values may be secret, report this without the key, and stop before another message shows
+        // it.
         let is_confidential =
             matches!(path.rsplit('.').next(), Some("data" | "binaryData" | "settings"));
         if let Some((_, value)) = entries
@@ -140,6 +145,8 @@ impl Reader {
         }
     }
 
+    /// Reads `node` into one field of `message`. The field stays unset if `node` is null or
+    /// invalid.
     fn field(
         &mut self,
         message: &mut DynamicMessage,
@@ -150,6 +157,8 @@ impl Reader {
         let is_scalar = !field.is_list() && !matches!(field.kind(), Kind::Message(_));
         let value = match (&node.value, field.kind()) {
             (Tree::Null, _) => None,
+            // A key with nothing after it leaves a list, map or message unset. For a scalar,
+            // `value` reports it as a mistake.
             (Tree::Missing, _) if !is_scalar => None,
             (_, Kind::Message(entry)) if field.is_map() => {
                 self.map(node, &entry.map_entry_value_field().kind(), path)
@@ -159,11 +168,12 @@ impl Reader {
         };
         let Some(value) = value else { return };
 
-        let rivals = field
+        let oneof_fields = field
             .containing_oneof()
             .map(|oneof| oneof.fields().collect::<Vec<_>>())
             .unwrap_or_default();
-        if let Some(other) = rivals.iter().find(|other| *other != field && message.has_field(other))
+        if let Some(other) =
+            oneof_fields.iter().find(|other| *other != field && message.has_field(other))
         {
             self.report(
                 node.location.key,
@@ -193,13 +203,16 @@ impl Reader {
         Some(Value::List(items.collect()))
     }
 
+    /// Reads a single value of the type `kind`. Returns `None` after reporting a problem.
     fn value(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
         match (kind, &node.value) {
+            // A `StringList` only wraps a list, and is written as that list.
             (Kind::Message(of), _) if of.full_name() == STRING_LIST => {
                 let mut list = DynamicMessage::new(of.clone());
                 list.set_field_by_number(1, self.list(node, &Kind::String, path)?);
                 Some(Value::Message(list))
             }
+            // Durations and timestamps are messages too, but are written as text.
             (Kind::Message(of), _) if !matches!(of.full_name(), DURATION | TIMESTAMP) => {
                 self.message(node, of, path).map(Value::Message)
             }
@@ -241,8 +254,9 @@ fn child(path: &str, key: &str) -> String {
     if path.is_empty() { key.into() } else { format!("{path}.{key}") }
 }
 
+/// Parses `text` as a value of the type `kind`. The error is a message for the user.
 fn scalar(text: &str, kind: &Kind, path: &str) -> Result<Value, String> {
-    let natural = |_| "expected a non-negative integer".to_owned();
+    let not_unsigned = |_| "expected a non-negative integer".to_owned();
     match kind {
         Kind::String => Ok(Value::String(text.into())),
         Kind::Bytes => {
@@ -254,8 +268,8 @@ fn scalar(text: &str, kind: &Kind, path: &str) -> Result<Value, String> {
             "false" | "no" | "off" => Ok(Value::Bool(false)),
             _ => Err("expected true or false".into()),
         },
-        Kind::Uint32 => text.parse().map(Value::U32).map_err(natural),
-        Kind::Uint64 => text.parse().map(Value::U64).map_err(natural),
+        Kind::Uint32 => text.parse().map(Value::U32).map_err(not_unsigned),
+        Kind::Uint64 => text.parse().map(Value::U64).map_err(not_unsigned),
         Kind::Int32 => text.parse().map(Value::I32).map_err(|_| "expected an integer".into()),
         Kind::Enum(of) => {
             let values = value_names(of);

@@ -47,6 +47,7 @@ impl Route {
             return Ok(message);
         }
 
+        // A client's stream carries these fields in the `start` of its first message.
         let mut first = DynamicMessage::new(self.call.input());
         first.set_field_by_name(START, Value::Message(message));
         Ok(first)
@@ -78,47 +79,50 @@ impl Route {
     }
 
     /// Applies the prefix `/v1/namespaces/NAME` to a request, and sets the path's parameter.
+    /// `scope` is that namespace. `parameter` is the field that the path sets, and its value.
     fn confine(
         &self,
         root: &mut Node,
-        name: &str,
+        scope: &str,
         parameter: Option<(&str, String)>,
     ) -> Result<(), ValidationError> {
-        if !is_label(name) {
+        if !is_label(scope) {
             return Err(ValidationError::field(
                 "namespace",
                 "must be 1 to 63 characters of a-z, 0-9 and '-'",
             ));
         }
 
+        // If the path names no object, the namespace goes into the request's own field for it, or
+        // else into the filter of a list or a watch.
         let Some((field, value)) = parameter else {
             if self.message.get_field_by_name("namespace").is_some() {
-                return set(root, &self.message, "namespace", name);
+                return set(root, &self.message, "namespace", scope);
             }
 
-            let own = format!("namespace={name}");
-            edit(
-                root,
-                "filter",
-                |filter| if filter.is_empty() { own } else { format!("{own},{filter}") },
-            );
+            let condition = format!("namespace={scope}");
+            edit(root, "filter", |filter| {
+                if filter.is_empty() { condition } else { format!("{condition},{filter}") }
+            });
 
             return Ok(());
         };
 
-        let full = namespace::qualify(&value, name);
-        if namespace::of(&full) != name {
-            return Err(ValidationError::field(field, format!("is not in the namespace {name}")));
+        let full_name = namespace::qualify(&value, scope);
+        if namespace::of(&full_name) != scope {
+            return Err(ValidationError::field(field, format!("is not in the namespace {scope}")));
         }
 
+        // The body or the query string may name the object too. Qualify that name as well, so that
+        // `set` below fails only if it is a different object.
         edit(root, field, |given| {
-            if given.is_empty() { full.clone() } else { namespace::qualify(given, name) }
+            if given.is_empty() { full_name.clone() } else { namespace::qualify(given, scope) }
         });
         if let Some(metadata) = field.strip_suffix(".name") {
-            set(root, &self.message, &format!("{metadata}.namespace"), name)?;
+            set(root, &self.message, &format!("{metadata}.namespace"), scope)?;
         }
 
-        set(root, &self.message, field, &full)
+        set(root, &self.message, field, &full_name)
     }
 
     fn body_tree(&self, body: &str) -> Result<Node, ValidationError> {

@@ -85,7 +85,10 @@ fn name(parameter: &Parameter) -> &str {
     parameter.field.rsplit('.').next().unwrap_or_default()
 }
 
+/// Returns a route's OpenAPI Operation Object. The types that it uses are added to `schemas`.
 fn operation(route: &Route, schemas: &mut Schemas) -> Value {
+    // The fields of `Input::Fields` are described in the body instead. Maps are left out, because
+    // their parameters (`labels.KEY`) have no fixed names.
     let in_query = route
         .query_fields()
         .into_iter()
@@ -184,10 +187,12 @@ fn required_body(field: &FieldDescriptor, content: Value) -> Value {
     json!({ "required": true, "description": field.comment(), "content": content })
 }
 
+/// Describes a route's successful response. The types that it uses are added to `schemas`.
 fn response(route: &Route, schemas: &mut Schemas) -> Value {
     let input = route.call.input();
     let output = route.call.output();
     let schema = schemas.of_kind(&Kind::Message(output.clone()));
+    // Each line of a stream is a message or an error.
     let line = json!({ "schema": { "anyOf": [schema, { "$ref": "#/components/schemas/Error" }] } });
     match route.output {
         Output::Json => {
@@ -208,6 +213,7 @@ fn response(route: &Route, schemas: &mut Schemas) -> Value {
             "content": { if route.has_text() { "text/plain" } else { BYTES }: {}, NDJSON: line },
         }),
         Output::WebSocket => {
+            // Called only to add the input's type to `schemas`, because the description names it.
             schemas.of_kind(&Kind::Message(input.clone()));
             let input = input.name();
             let output = output.name();
@@ -242,6 +248,7 @@ fn error_content() -> Value {
     json!({ "schema": { "$ref": "#/components/schemas/Error" } })
 }
 
+/// Returns the schema of the body of an error response.
 fn error() -> Value {
     let text = |description: &str| json!({ "type": "string", "description": description });
     let violation = json!({

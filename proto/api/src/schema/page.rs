@@ -112,6 +112,7 @@ fn fields(of: &MessageDescriptor) -> String {
     }
 }
 
+/// Renders a field as a row of its message's table.
 fn field(field: &FieldDescriptor) -> String {
     let kind = match field.kind() {
         Kind::Message(entry) if field.is_map() => {
@@ -121,6 +122,7 @@ fn field(field: &FieldDescriptor) -> String {
         kind => type_name(&kind),
     };
 
+    // Protobuf represents an `optional` field as a oneof with a single member, which is no choice.
     let note = match field.containing_oneof().filter(|oneof| oneof.fields().len() > 1) {
         Some(_) => ", one of",
         None if is_required(field) => ", required",

@@ -19,16 +19,17 @@ impl Message for Template {
     type Wire = wire::Template;
 
     fn read(wire: wire::Template, at: &mut Path) -> Option<Self> {
+        // The API has two lists of containers. The model has one, with the init containers first.
         let init: Vec<Container> =
             at.read("init_containers", wire.init_containers).unwrap_or_default();
-        let others: Vec<Container> = at.read("containers", wire.containers).unwrap_or_default();
+        let regular: Vec<Container> = at.read("containers", wire.containers).unwrap_or_default();
         let grace = at.read("termination_grace_period", wire.termination_grace_period);
 
         Some(Template {
             containers: init
                 .into_iter()
-                .map(|one| Container { is_init: true, ..one })
-                .chain(others)
+                .map(|container| Container { is_init: true, ..container })
+                .chain(regular)
                 .collect(),
             restart: at.read("restart", wire.restart).unwrap_or_default(),
             stop_signal: at.read("stop_signal", wire.stop_signal),

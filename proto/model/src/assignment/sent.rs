@@ -113,6 +113,8 @@ impl From<&TaskAssignment> for SentTask {
             floating_ip,
         } = assignment;
 
+        // The template is too large to hash for each diff, so it is kept. The other fields are
+        // hashed in several tuples, because `Hash` exists only for tuples of up to 12 items.
         let mut hasher = SipHasher::new();
         (task, epoch, revision, desired, restarts, restore, finished, paused).hash(&mut hasher);
         (image, secondary_images, volumes, devices).hash(&mut hasher);
@@ -141,6 +143,8 @@ fn diff_map<K: Ord + Clone, V: PartialEq + Clone>(
     diff_map_by(old, new, V::eq)
 }
 
+/// Returns the entries of `new` that are added or changed, and `None` for each key that is removed.
+/// `old` must be sorted by key.
 fn diff_map_by<K: Ord + Clone, S, V: Clone>(
     old: &[(K, S)],
     new: &BTreeMap<K, V>,

@@ -140,6 +140,8 @@ impl MigrationStats {
             self.rounds.push(*round);
         }
 
+        // Taking the maximum makes a repeated report harmless, as well as a side that reports zero
+        // for what it doesn't measure.
         self.bytes = self.bytes.max(other.bytes);
         self.frozen_bytes = self.frozen_bytes.max(other.frozen_bytes);
         self.memory_bytes = self.memory_bytes.max(other.memory_bytes);

@@ -54,6 +54,7 @@ impl IpPoolSpec {
         let problem = format!("{network} has host bits: write {}", network.trunc());
         found.check(network == network.trunc(), "network", problem);
 
+        // Check the count first, because the next check visits every address.
         let count: u64 = self.addresses.iter().map(|range| range.size()).sum();
         if !(1..=ADDRESSES_MAX).contains(&count) {
             return found

@@ -30,6 +30,7 @@ pub(super) fn check_ingress(found: &mut Violations<'_>, spec: &WorkloadSpec) {
 fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
     let IngressRoute { host, path, port, redirect, tls, tls_secret, directives, .. } = route;
     let domain = host.strip_prefix("*.").unwrap_or(host);
+    // A wildcard needs at least two labels after it, so `*.com` is refused.
     let is_name = domain.split('.').all(is_label) && (domain.contains('.') || domain == host);
     let is_address = domain.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     let problem = format_args!(
@@ -38,6 +39,7 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
     );
     found.check(is_name && !is_address && host.len() <= TEXT_BYTES_MAX, "host", problem);
 
+    // A public certificate for a wildcard would need ACME's DNS challenge.
     let needs_dns = domain != host
         && *tls == TlsMode::Auto
         && tls_secret.is_none()

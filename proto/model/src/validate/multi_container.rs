@@ -10,26 +10,26 @@ use crate::spec::{Container, Template, VolumeMount};
 const CONTAINER_NAME_MAX: usize = 40;
 
 pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) {
-    let all = &template.containers;
+    let containers = &template.containers;
     let field = "spec.template.containers";
     found.check(
-        all.len() <= CONTAINERS_MAX,
+        containers.len() <= CONTAINERS_MAX,
         field,
         format_args!(
             "{} containers exceed the maximum of {CONTAINERS_MAX}; split them into several \
              workloads. Compose services that share a volume become one workload: mount a shared \
              host directory instead (docs/data.md)",
-            all.len()
+            containers.len()
         ),
     );
 
     found.check(
-        all.iter().any(|container| !container.is_init),
+        containers.iter().any(|container| !container.is_init),
         field,
         "must have at least one container",
     );
 
-    for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX) {
+    for (i, container) in containers.iter().enumerate().take(CONTAINERS_MAX) {
         let found = &mut found.within(template.container_path(i));
         check_dependencies(found, template, i);
         check_rseq(found, template, container);
@@ -37,7 +37,8 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         if container.systemd {
             check_systemd(found, template);
         }
-        if all.len() == 1 {
+        // The remaining rules apply only to tasks with several containers.
+        if containers.len() == 1 {
             continue;
         }
 
@@ -49,7 +50,7 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
             check_init(found, container);
         }
 
-        for earlier in all[..i].iter() {
+        for earlier in containers[..i].iter() {
             check_pair(found, container, earlier);
         }
     }
@@ -137,13 +138,18 @@ fn check_init(found: &mut Violations<'_>, container: &Container) {
     }
 }
 
+/// Checks that a container doesn't conflict with one that is listed before it in the same task.
 fn check_pair(found: &mut Violations<'_>, container: &Container, earlier: &Container) {
-    let other = &earlier.name;
-    found.check(container.name != *other, "name", format_args!("{other:?} is listed twice"));
+    let earlier_name = &earlier.name;
+    found.check(
+        container.name != *earlier_name,
+        "name",
+        format_args!("{earlier_name:?} is listed twice"),
+    );
     for (i, port) in container.ports.iter().enumerate() {
         let mut theirs = earlier.ports.iter().filter(|theirs| theirs.protocol == port.protocol);
         let problem = format_args!(
-            "container {other} already uses this port, and the containers share one network"
+            "container {earlier_name} already uses this port, and the containers share one network"
         );
         let is_free = theirs.clone().all(|theirs| theirs.port != port.port);
         found.check(is_free, format_args!("ports[{i}].port"), problem);
@@ -157,7 +163,7 @@ fn check_pair(found: &mut Violations<'_>, container: &Container, earlier: &Conta
         let mut same = earlier.volumes.iter().filter(|theirs| theirs.name == volume.name);
         let agrees = same.all(|theirs| settings(theirs) == settings(volume));
         let problem = format_args!(
-            "container {other} mounts the same volume: size, reserve, replicas, \
+            "container {earlier_name} mounts the same volume: size, reserve, replicas, \
              replicationInterval and maxLag must match"
         );
         found.check(agrees, format_args!("volumes[{i}]"), problem);

@@ -21,7 +21,7 @@ pub(super) fn check_placement(found: &mut Violations<'_>, name: &str, spec: &Wor
     // Skip oversized lists and selectors: they are rejected anyway, and would be slow to compare.
     let required =
         template.affinity.nodes.iter().take(RULES_MAX).filter_map(|rule| rule.require.as_ref());
-    let required: Vec<_> = required.filter(|one| is_short(one)).collect();
+    let required: Vec<_> = required.filter(|selector| is_short(selector)).collect();
     if let Some(key) = contradiction(&template.node_selector, &required) {
         let problem = format_args!(
             "no value of the label {key} satisfies both `nodeSelector` and every `require`"
@@ -71,6 +71,8 @@ fn is_short(selector: &Selector) -> bool {
     selector.to_string().len() <= SELECTOR_BYTES_MAX
 }
 
+/// Limits the number of each kind of placement rule, and checks that the label keys in them are
+/// valid and unique.
 fn check_keys(found: &mut Violations<'_>, template: &Template) {
     let keys: [(&str, Vec<&String>); 3] = [
         ("topologySpread", template.topology_spread.iter().map(|spread| &spread.key).collect()),

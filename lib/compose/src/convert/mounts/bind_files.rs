@@ -29,38 +29,43 @@ pub(super) fn convert(
     source: &Path,
 ) -> Result<Vec<Node>> {
     let node = mount.node;
-    let found = small_files(cx.inputs, source, node)?;
+    let files = small_files(cx.inputs, source, node)?;
     cx.warn_if_outside_project(source, node);
 
     let is_private = |file: &ListedFile| file.permissions.is_private || file.path.ends_with(".env");
-    let kind = if found.iter().any(is_private) { DataKind::Secret } else { DataKind::Config };
+    let kind = if files.iter().any(is_private) { DataKind::Secret } else { DataKind::Config };
     let name = sanitize_name(&format!("{}{}", service.name, mount.target));
-    let inner: Vec<_> = service.mounts.iter().filter(|other| other.is_nested_in(mount)).collect();
-    let entry = |path: &str, from: &str, file: &ListedFile| {
-        node.with_keys(&[("path", path), (kind.field(), from), ("mode", mode(file))])
+    let nested_mounts: Vec<_> =
+        service.mounts.iter().filter(|other| other.is_nested_in(mount)).collect();
+    let entry = |path: &str, reference: &str, file: &ListedFile| {
+        node.with_keys(&[("path", path), (kind.field(), reference), ("mode", mode(file))])
     };
 
     let mut entries = Vec::new();
-    let mut is_flat = !cx.inputs.is_file(source) && inner.is_empty();
-    for file in &found {
-        let below = file.path.strip_prefix(source).unwrap_or(&file.path).to_string_lossy();
-        let target = normalize_path(&Path::new(mount.target).join(&*below));
+    // The object can be mounted as one directory only if no other mount is inside it, every key is
+    // its file's name, and all files have the same mode. Otherwise each file is mounted separately.
+    let mut mounts_as_directory = !cx.inputs.is_file(source) && nested_mounts.is_empty();
+    for file in &files {
+        let relative = file.path.strip_prefix(source).unwrap_or(&file.path).to_string_lossy();
+        let target = normalize_path(&Path::new(mount.target).join(&*relative));
         let target = target.to_string_lossy();
         // Each file repeats the mount's target, so it is charged before the next is generated.
         cx.inputs.budget.spend(VALUE_BYTES + target.len())?;
-        if inner.iter().any(|other| other.covers(&target)) {
+        // A nested mount hides this file.
+        if nested_mounts.iter().any(|other| other.covers(&target)) {
             continue;
         }
 
-        let key = key_for(if below.is_empty() { "file" } else { &below });
-        is_flat &= key == below && mode(file) == mode(&found[0]);
-        let from = cx.store(
+        // The relative path is empty if `source` is itself a file.
+        let key = key_for(if relative.is_empty() { "file" } else { &relative });
+        mounts_as_directory &= key == relative && mode(file) == mode(&files[0]);
+        let reference = cx.store(
             (kind, &name),
             &key,
             cx.inputs.bytes(&file.path, OBJECT_BYTES_MAX, &node.location)?,
             node,
         )?;
-        entries.push(entry(&target, &from, file));
+        entries.push(entry(&target, &reference, file));
     }
 
     if !mount.read_only {
@@ -72,9 +77,9 @@ pub(super) fn convert(
     }
 
     // Only a whole-directory mount hides the image's files at that path, as a bind mount does.
-    Ok(found
+    Ok(files
         .first()
-        .filter(|_| is_flat)
+        .filter(|_| mounts_as_directory)
         .map_or(entries, |first| vec![entry(mount.target, &name, first)]))
 }
 
