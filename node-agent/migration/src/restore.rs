@@ -142,8 +142,8 @@ pub fn prepare(
 ) -> Result<PreparedRestore, RestoreError> {
     set_child_subreaper(true).context("become a child subreaper")?;
     let mut inherit = Vec::new();
-    let mut numbers = [None; 3];
-    for (stream, number) in stdio.into_iter().zip(&mut numbers) {
+    let mut stdio_fds = [None; 3];
+    for (stream, number) in stdio.into_iter().zip(&mut stdio_fds) {
         let Some(stream) = stream else { continue };
         let copy = stream.try_clone_to_owned().context("duplicate a stdio pipe")?;
         *number = Some(copy.as_raw_fd());
@@ -154,9 +154,11 @@ pub fn prepare(
     if spec.shares == Some(SharedNamespaces::Processes) {
         // CRIU needs a PID namespace to join, but the shared one does not exist yet. Give it its
         // own as a placeholder; `NamespaceJoiner` joins the real one.
-        let own = fs::File::open("/proc/self/ns/pid").context("open /proc/self/ns/pid")?;
-        pid_namespace = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
-        inherit.push(own.into());
+        let own_namespace =
+            fs::File::open("/proc/self/ns/pid").context("open /proc/self/ns/pid")?;
+        pid_namespace =
+            Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own_namespace.as_raw_fd() });
+        inherit.push(own_namespace.into());
     }
 
     let environment =
@@ -166,12 +168,13 @@ pub fn prepare(
     let session = criu
         .start_jailed(environment, &binds)
         .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
+    // This loads a BPF program, which would be slow during the freeze.
     vmas::prepare();
 
     Ok(PreparedRestore {
         spec,
         session,
-        stdio: numbers,
+        stdio: stdio_fds,
         pid_namespace,
         main_init: None,
         memfds: Vec::new(),
@@ -231,11 +234,14 @@ impl PreparedRestore {
     ) -> Result<RestoredContainer, RestoreError> {
         let mut manifest = DumpManifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
+        // The frozen original still holds its file locks, so the copy gets them later.
         if self.spec.shares_files {
             manifest.locks.clear();
             remove_shared_state(&self.spec)?;
         }
 
+        // Patch the images, mostly to work around CRIU's limits. The patches that concern files
+        // come before the validation, which then covers their results.
         deleted::hand_over(&self.spec, &self.memfds)?;
         dray_criu::ghosts::merge_duplicates(&self.spec.images)?;
         dray_criu::executables::separate_from_paths(&self.spec.images)?;
@@ -244,6 +250,7 @@ impl PreparedRestore {
             Some(security) => validation::validate_images(&self.spec, security, &manifest)?,
             None => BTreeSet::new(),
         };
+        // On a CPU without XSAVE, CRIU refuses extended registers even if they are unused.
         if !is_x86_feature_detected!("xsave") {
             dray_criu::registers::remove_xsave(&self.spec.images)?;
         }
@@ -257,6 +264,7 @@ impl PreparedRestore {
 
         separate_offsets(&self.spec.images)?;
         dray_criu::zombies::leave_dead_sessions(&self.spec.images)?;
+        // Build the request, and let CRIU run through its hooks.
         let images = open_detached(&self.spec.images).path_context("open", &self.spec.images)?;
         let logs = open_detached(&self.spec.logs).path_context("open", &self.spec.logs)?;
         let mut inherited = inherited(&manifest.stdio, self.stdio);
@@ -264,7 +272,7 @@ impl PreparedRestore {
 
         let request = request(&self.spec, inherited, images.as_raw_fd(), logs.as_raw_fd());
         let log = self.spec.logs.join(RESTORE_LOG_FILE);
-        let checkpoint = RestoreInputs {
+        let inputs = RestoreInputs {
             locks: manifest.locks,
             seals,
             terminals: manifest.terminals,
@@ -273,12 +281,8 @@ impl PreparedRestore {
             cgroups: manifest.cgroups,
         };
 
-        let mut run = RestoreRun::new(
-            &self.spec,
-            checkpoint,
-            (self.pid().cast_signed(), self.main_init),
-            hook,
-        );
+        let mut run =
+            RestoreRun::new(&self.spec, inputs, (self.pid().cast_signed(), self.main_init), hook);
         let result = self
             .session
             .run(&request, &log, &mut |notification| run.handle_notification(notification));

@@ -53,11 +53,12 @@ pub enum KernelCacheError {
 }
 
 impl KernelCache {
-    /// Creates CRIU's kernel feature cache if it does not exist.
+    /// Creates CRIU's kernel feature cache if it does not exist, and returns how CRIU will find it.
     pub(super) fn warm(program: &Path) -> Result<Self, KernelCacheError> {
         if is_tmpfs(Path::new("/run")) {
             if !Path::new(KDAT_PATH).exists() {
-                // Usually fails, because the file does not exist.
+                // A leftover temporary file would keep CRIU from writing the cache. Usually there
+                // is none, so the error is ignored.
                 let _absent = fs::remove_file(KDAT_TMP_PATH);
                 probe(program, None)?;
             }
@@ -74,8 +75,8 @@ impl KernelCache {
             let tmpfs = || c"tmpfs".to_owned();
             let private_run =
                 ChildMount { source: tmpfs(), target: c"/run".to_owned(), kind: Some(tmpfs()) };
-            let found = probe(program, Some(private_run))?;
-            write_atomically(&cache, &found).path_context("write", &cache)?;
+            let contents = probe(program, Some(private_run))?;
+            write_atomically(&cache, &contents).path_context("write", &cache)?;
         }
 
         // The bind mount needs an existing target. The file stays empty: any other CRIU treats it

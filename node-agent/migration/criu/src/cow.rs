@@ -34,6 +34,7 @@ type Ranks = BTreeMap<(MappingKey, u64), u64>;
 /// Some images may already be patched.
 pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
     let paths = images_named(images, "mm-")?;
+    // Each process has one `mm-` image, and a single process has no parent to inherit from.
     if paths.len() < 2 {
         return Ok(());
     }
@@ -43,9 +44,13 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
         ImageFile::load(path.clone())?.read_first(|memory| collect(memory, &mut offsets))?;
     }
 
-    let conflicts = offsets.into_iter().filter(|(_, all)| all.len() > 1);
+    // Number the offsets of each mapping that has several. That number, the rank, becomes the upper
+    // 32 bits of the file ID.
+    let conflicts = offsets.into_iter().filter(|(_, distinct_offsets)| distinct_offsets.len() > 1);
     let ranks: Ranks = conflicts
-        .flat_map(|(key, all)| all.into_iter().map(move |offset| (key, offset)).zip(0..))
+        .flat_map(|(key, distinct_offsets)| {
+            distinct_offsets.into_iter().map(move |offset| (key, offset)).zip(0..)
+        })
         .collect();
     if ranks.is_empty() {
         return Ok(());

@@ -90,6 +90,7 @@ pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
         return Ok(());
     }
 
+    // Map each ghost's number to that of the first ghost with the same device and inode.
     let mut first_by_id = BTreeMap::new();
     let mut replacements = BTreeMap::new();
     for ghost in list(images)? {
@@ -120,20 +121,22 @@ pub fn use_stand_ins(
     let files = ImageFile::load(images.join("files.img"))?;
     let mut last_id = files.read_each(FileEntry::id)?.into_iter().max().unwrap_or(0);
 
-    let mut ids = Vec::new();
+    // Turn each remap to the ghost into a link remap to a new, unused file ID.
+    let mut stand_in_ids = Vec::new();
     ImageFile::load(images.join("remap-fpath.img"))?.edit_each(|remap: &mut Remap<'_>| {
         if remap.kind()? == remap_kind::GHOST && remap.stand_in()? == ghost.number {
             last_id = last_id.checked_add(1).ok_or(MalformedMessage::Corrupt)?;
             remap.set_kind(remap_kind::LINKED);
             remap.set_stand_in(last_id);
-            ids.push(last_id);
+            stand_in_ids.push(last_id);
         }
         Ok(())
     })?;
 
+    // Add an entry for each new ID, with the path of its stand-in.
     files.edit(|files| {
         let mut suffixes = Vec::new();
-        for id in ids {
+        for id in stand_in_ids {
             let suffix = format!(".{id}");
             let mut name = path.as_os_str().to_owned();
             name.push(&suffix);

@@ -135,6 +135,7 @@ fn range_start<'a>(
     let Some(&(start, _)) = extents.first() else { return Ok(None) };
     let mut total = 0;
     for (first, count) in extents {
+        // Each extent must start exactly where the previous one ends.
         if first - start != total || count > IDS_PER_CONTAINER - total {
             return Ok(None);
         }

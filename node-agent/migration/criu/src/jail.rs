@@ -118,25 +118,30 @@ impl Jail {
     /// Fails if a mount point can't be created, or a mount or pivot_root(2) fails. The node's root
     /// filesystem may still be reachable then, so the child must not exec.
     pub fn enter(&self) -> io::Result<()> {
-        let inert = MountFlags::NOSUID | MountFlags::NODEV;
+        let no_suid_or_devices = MountFlags::NOSUID | MountFlags::NODEV;
         // Any directory works as the mount point. Its original contents are visible again after
         // pivot_root(2).
-        mount(c"tmpfs", c"/tmp", c"tmpfs", inert, c"mode=755,size=1m")?;
+        mount(c"tmpfs", c"/tmp", c"tmpfs", no_suid_or_devices, c"mode=755,size=1m")?;
         chdir(c"/tmp")?;
         mkdir(OLD_ROOT, Mode::RWXU)?;
         pivot_root(c".", OLD_ROOT)?;
         self.create_mount_points()?;
 
-        for (at, (source, mode)) in &self.binds {
+        for (target, (source, mode)) in &self.binds {
             let source = source.as_c_str();
-            let at = at.as_c_str();
+            let target = target.as_c_str();
             match mode {
                 BindMode::ReadOnly => {
-                    mount_bind(source, at)?;
-                    mount_remount(at, MountFlags::BIND | MountFlags::RDONLY | inert, c"")?;
+                    mount_bind(source, target)?;
+                    // A new bind mount ignores these flags, so they take a remount (mount(2)).
+                    mount_remount(
+                        target,
+                        MountFlags::BIND | MountFlags::RDONLY | no_suid_or_devices,
+                        c"",
+                    )?;
                 }
-                BindMode::NonRecursive => mount_bind(source, at)?,
-                BindMode::Recursive => mount_bind_recursive(source, at)?,
+                BindMode::NonRecursive => mount_bind(source, target)?,
+                BindMode::Recursive => mount_bind_recursive(source, target)?,
             }
         }
 

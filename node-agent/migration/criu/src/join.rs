@@ -99,25 +99,31 @@ fn trace(criu: i32, main: i32, shares: SharedNamespaces, steps: &mpsc::Sender<io
     let _sent = steps.send(redirect_clone(criu, main, shares));
 }
 
+/// Replaces CRIU's clone3 call for the container's init, as the module's diagram shows, and
+/// detaches. `main` is a process in the namespaces to join.
 fn redirect_clone(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<()> {
     ptrace::await_stop(criu)?;
-    let clone = await_clone(criu)?;
+    let clone_registers = await_clone(criu)?;
     // CRIU would treat the helper's exit as a failure, so block signals until the helper has been
     // reaped.
-    let mask = ptrace::signal_mask(criu)?;
+    let original_mask = ptrace::signal_mask(criu)?;
     ptrace::set_signal_mask(criu, SignalMask::MAX)?;
-    ptrace::set_registers(criu, &Registers { orig_rax: u64::MAX, ..clone })?;
+    // Syscall number -1 makes the kernel skip CRIU's own clone3 call.
+    ptrace::set_registers(criu, &Registers { orig_rax: u64::MAX, ..clone_registers })?;
     next_syscall_stop(criu)?;
 
-    let criu = CloneTracee { pid: criu, clone };
+    let criu = CloneTracee { pid: criu, clone: clone_registers };
     let helper = criu.fork(libc::SYS_clone, [word(libc::CLONE_PTRACE | libc::SIGCHLD), 0])?;
     helper.enter(main, shares)?;
     let init = helper.clone_sibling()?;
     criu.reap(&helper)?;
 
-    init.set_clone_result(0, mask)?;
+    // Make both sides see what the skipped call would have returned: 0 in the child, and the
+    // child's PID in the parent.
+    init.set_clone_result(0, original_mask)?;
     ptrace::detach(init.pid)?;
-    criu.set_clone_result(word(init.pid), mask)?;
+    criu.set_clone_result(word(init.pid), original_mask)?;
+    // CRIU writes `uid_map` and `gid_map`: one call for each.
     fake_id_map_write(criu.pid)?;
     fake_id_map_write(criu.pid)?;
     ptrace::detach(criu.pid)
@@ -217,9 +223,11 @@ impl CloneTracee {
         self.call(libc::SYS_wait4, [word(child.pid), 0]).map(drop)
     }
 
-    /// Makes the ptraced process execute a syscall with two arguments. Arguments three to five are
-    /// zero.
+    /// Makes the ptraced process execute a syscall with two arguments, and returns its result.
+    /// Arguments three to five are zero.
     fn call(&self, number: i64, [rdi, rsi]: [u64; 2]) -> io::Result<i32> {
+        // Rewind to the `syscall` instruction, so that it runs again with the new registers. An
+        // `orig_rax` of -1 keeps the kernel from restarting the previous syscall.
         let rip = self.clone.rip - SYSCALL_BYTES;
         let rax = number.cast_unsigned();
         let call = Registers {
@@ -234,6 +242,7 @@ impl CloneTracee {
             ..self.clone
         };
         ptrace::set_registers(self.pid, &call)?;
+        // The tracee stops twice: on entry to the syscall, and on exit with the result.
         next_syscall_stop(self.pid)?;
 
         let result = i32::try_from(next_syscall_stop(self.pid)?.rax.cast_signed())

@@ -51,19 +51,20 @@ pub fn make_external(
     images: &Path,
     keys: &[u64],
 ) -> Result<BTreeMap<u64, MemfdAttributes>, ImagePatchError> {
-    let mut found = BTreeMap::new();
+    let mut attributes_by_key = BTreeMap::new();
     let mut key_of_id = BTreeMap::new();
     let path = images.join("memfd.img");
     if keys.is_empty() || !path.exists() {
-        return Ok(found);
+        return Ok(attributes_by_key);
     }
 
+    // Remove the memfds from `memfd.img`, so that CRIU doesn't create them.
     ImageFile::load(path)?.edit(|inodes: &mut Vec<MemfdInode<'_>>| {
         for inode in std::mem::take(inodes) {
             let key = memfd_key(inode.inode_number()?, inode.huge_page_flags()?.is_some());
             if keys.contains(&key) {
                 key_of_id.insert(inode.id()?, key);
-                found.insert(key, attributes(&inode)?);
+                attributes_by_key.insert(key, attributes(&inode)?);
             } else {
                 inodes.push(inode);
             }
@@ -71,23 +72,24 @@ pub fn make_external(
         Ok(())
     })?;
 
-    let mut files = BTreeSet::new();
+    // Turn their open files into regular files, then the descriptors and mappings of those files.
+    let mut converted_file_ids = BTreeSet::new();
     ImageFile::load(images.join("files.img"))?.edit_each(|file| {
-        files.extend(convert_file(file, &key_of_id)?);
+        converted_file_ids.extend(convert_file(file, &key_of_id)?);
         Ok(())
     })?;
 
     for path in images_named(images, "fdinfo-")? {
-        ImageFile::load(path)?.edit_each(|fd| convert_descriptor(fd, &files))?;
+        ImageFile::load(path)?.edit_each(|fd| convert_descriptor(fd, &converted_file_ids))?;
     }
 
     for path in images_named(images, "mm-")? {
         ImageFile::load(path)?.edit_each(|memory: &mut Memory<'_>| {
-            memory.edit_mappings(|mapping| convert_mapping(mapping, &files))
+            memory.edit_mappings(|mapping| convert_mapping(mapping, &converted_file_ids))
         })?;
     }
 
-    Ok(found)
+    Ok(attributes_by_key)
 }
 
 fn attributes(inode: &MemfdInode<'_>) -> Result<MemfdAttributes, MalformedMessage> {
@@ -100,7 +102,8 @@ fn attributes(inode: &MemfdInode<'_>) -> Result<MemfdAttributes, MalformedMessag
     })
 }
 
-/// Converts an open file of one of the memfds, and returns its ID.
+/// Turns an open file of one of the memfds in `key_of_id` into an external regular file, and
+/// returns its file ID. Returns `None`, and changes nothing, for any other file.
 fn convert_file(
     entry: &mut FileEntry<'_>,
     key_of_id: &BTreeMap<u64, u64>,

@@ -45,8 +45,10 @@ impl CriuEnvironment {
     /// Fails if `dir` can't be recreated and filled, or a namespace of `init` can't be opened.
     pub fn expose_namespaces(&mut self, init: i32, dir: &Path) -> io::Result<()> {
         let namespaces = PathBuf::from(format!("/proc/{init}/ns"));
-        // The `/proc` files of a non-dumpable process are owned by root of the user namespace of
-        // its last exec (proc_pid(5)). If the process has exited, CRIU reports that.
+        // Only a restored, non-dumpable init needs the workaround. The `/proc` files of a
+        // non-dumpable process are owned by root of the user namespace of its last exec
+        // (proc_pid(5)), which after a restore is the node's: UID 0. If the process has exited,
+        // CRIU reports that.
         if !namespaces.metadata().is_ok_and(|found| found.uid() == 0) {
             return Ok(());
         }

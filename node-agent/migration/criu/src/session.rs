@@ -210,6 +210,8 @@ impl CriuSession {
         Ok(Self::spawn(program, setup).path_context("start", program)?)
     }
 
+    /// Spawns CRIU's RPC worker (`swrk`), which takes its end of the socket as a descriptor number.
+    /// Its stderr goes to a memfd, to be quoted if CRIU exits without responding.
     fn spawn(program: &Path, mut setup: ChildSetup) -> io::Result<Self> {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;

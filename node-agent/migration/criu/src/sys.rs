@@ -69,13 +69,16 @@ impl ChildSetup {
         }
 
         if let Some(cgroups) = &self.cgroups {
+            // A new cgroup namespace is rooted at the current cgroups, so join the wanted roots
+            // briefly. Return to the original cgroups even if `unshare` fails.
             enter(&cgroups.root_procs)?;
-            let made = unshare(CloneFlags::CLONE_NEWCGROUP);
+            let unshared = unshare(CloneFlags::CLONE_NEWCGROUP);
             enter(&cgroups.original_procs)?;
-            made?;
+            unshared?;
         }
 
         if !self.mounts.is_empty() || self.jail.is_some() {
+            // With `MS_SLAVE`, the node's later mounts still appear here, but ours don't leak out.
             unshare(CloneFlags::CLONE_NEWNS)?;
             mount(
                 None::<&str>,

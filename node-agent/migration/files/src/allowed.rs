@@ -52,7 +52,8 @@ impl TreePolicy {
             | EntryKind::Unknown => {}
         }
 
-        // A log or CRIU image may have inherited its group from a directory on the source node.
+        // The group of a plain file isn't checked, because a log or CRIU image may have inherited
+        // it from a directory on the source node.
         let mut ids = [entry.uid]
             .into_iter()
             .chain((self.purpose != TreePurpose::PlainFiles).then_some(entry.gid));

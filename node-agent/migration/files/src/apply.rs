@@ -99,21 +99,25 @@ impl<'a> RoundApplier<'a> {
         Ok(None)
     }
 
+    /// Applies a `Remove` record, which names a file or an empty directory.
     fn remove(&mut self, remove: &Remove) -> Result<(), TreeApplyError> {
         self.close_file()?;
         let (_, name) = split_checked(&remove.path)?;
-        let Some((kind, gone)) = self.tree.remove(&remove.path) else {
+        let Some((kind, removed_inode)) = self.tree.remove(&remove.path) else {
             return invalid_stream("removal of a path that does not exist");
         };
 
         let parent = open_parent(&mut self.parent, self.root, &remove.path)?;
-        let removed = if gone.is_some() {
+        // The model returns the inode only if this was its last path. A tmpfs keeps that inode,
+        // because the removal may be half of a rename.
+        let removed = if removed_inode.is_some() {
             self.numbering.remove_last(parent, name)
         } else {
             remove_node(parent, name)
         };
         removed.map_err(|cause| failed("remove", &remove.path, cause))?;
 
+        // Forget the directory's deferred time, and the cached parent, which may be that directory.
         if kind == EntryKind::Directory {
             self.directories.remove(&remove.path);
             self.parent = ParentCache::default();
@@ -121,11 +125,14 @@ impl<'a> RoundApplier<'a> {
         Ok(())
     }
 
+    /// Applies an `Entry` record: creates its path, or updates the file that is already there. A
+    /// regular file stays open for the `Block` and `Hole` records that follow.
     fn entry(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
         self.close_file()?;
         self.summary.entries += 1;
         check(&entry)?;
 
+        // The empty path is the tree's root, which always exists.
         if entry.path.is_empty() {
             let is_directory = entry.kind() == EntryKind::Directory;
             return if is_directory {
@@ -136,15 +143,18 @@ impl<'a> RoundApplier<'a> {
         }
 
         split_checked(&entry.path)?;
-        // The staging directory of a tmpfs exists without being part of the tree.
+        // On a tmpfs, the directory in which reserved inodes wait exists on disk but not in the
+        // model. Requiring a known parent keeps the sender from creating files in it.
         if matches!(self.numbering, Numbering::Tmpfs { .. })
             && self.tree.node(parent(&entry.path)).is_none()
         {
             return invalid_stream("entry in a directory that does not exist");
         }
 
-        let compatible = self.tree.node(&entry.path).map(|(_, node)| node.is_compatible(&entry));
-        match (compatible, entry.kind()) {
+        // `None` means that the path doesn't exist yet.
+        let existing_is_compatible =
+            self.tree.node(&entry.path).map(|(_, node)| node.is_compatible(&entry));
+        match (existing_is_compatible, entry.kind()) {
             (Some(false), _) => {
                 invalid_stream("entry conflicts with an existing one that was not removed")
             }
@@ -178,8 +188,9 @@ impl<'a> RoundApplier<'a> {
         Ok(())
     }
 
+    /// Creates `entry.path` as a hard link to `entry.target`, a file that was received earlier.
     fn link(&mut self, entry: &Entry) -> Result<(), TreeApplyError> {
-        let (_, other) = split_checked(&entry.target)?;
+        let (_, target_name) = split_checked(&entry.target)?;
         let Some((id, node)) = self.tree.node(&entry.target) else {
             return invalid_stream("hard link target does not exist");
         };
@@ -187,13 +198,13 @@ impl<'a> RoundApplier<'a> {
             return invalid_stream("hard link to a directory");
         }
 
-        let directory = self.root.directory(&path_of(parent(&entry.target)));
-        let directory =
-            directory.map_err(|cause| failed("open directory", parent(&entry.target), cause))?;
+        let target_directory = self.root.directory(&path_of(parent(&entry.target)));
+        let target_directory = target_directory
+            .map_err(|cause| failed("open directory", parent(&entry.target), cause))?;
         let (parent, name) = self.locate(&entry.path)?;
 
         // Without AT_SYMLINK_FOLLOW, this links to a symlink itself and not to its target.
-        linkat(&directory, other, parent, name, AtFlags::empty())
+        linkat(&target_directory, target_name, parent, name, AtFlags::empty())
             .map_err(|cause| failed("link", &entry.path, cause))?;
         self.tree.add_link(&entry.path, id);
 
@@ -339,6 +350,7 @@ impl OpenFile {
         Ok(())
     }
 
+    /// Writes received data to the file, and adds it to the file's block checksums.
     fn write(&mut self, block: &Block<'_>) -> Result<(), Errno> {
         let mut data = block.data;
         let mut at = block.offset;
@@ -351,6 +363,7 @@ impl OpenFile {
         let mut data = block.data;
         let mut at = block.offset;
         while !data.is_empty() {
+            // Each checksum covers one block of the file, so split the data at block boundaries.
             let remaining = self.blocks.range(self.blocks.index_of(at)).end - at;
             let (piece, rest) =
                 data.split_at(data.len().min(usize::try_from(remaining).unwrap_or(usize::MAX)));

@@ -52,18 +52,19 @@ const TOTAL_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX / 2;
 pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attribute>>, Errno> {
     let entry = path(directory, name);
     let mut found = Vec::new();
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     let mut value = Vec::new();
     for name in names(&entry)? {
         value.clear();
         value.reserve(XATTR_BYTES_MAX);
         lgetxattr(&entry, name.as_slice(), spare_capacity(&mut value))?;
+        // The origin's generation number differs between nodes, and ext4 accepts zero for any.
         if name == ORIGIN && value.len() == ORIGIN_BYTES {
             value[ORIGIN_GENERATION_AT..].fill(0);
         }
 
-        bytes += name.len() + value.len();
-        if bytes > TOTAL_BYTES_MAX {
+        total_bytes += name.len() + value.len();
+        if total_bytes > TOTAL_BYTES_MAX {
             return Ok(None);
         }
 

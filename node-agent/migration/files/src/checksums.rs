@@ -17,8 +17,10 @@ use crate::stamp::size;
 
 /// Computes the checksums of a directory tree that isn't being modified. Ownership is omitted,
 /// because a checkpoint may be restored with different UIDs and GIDs.
+/// `prefix` starts each file's label. With `with_inodes`, inode numbers are included.
 pub(super) fn of_tree(root: &TreeRoot, prefix: &str, with_inodes: bool) -> io::Result<Checksums> {
     let mut sums = Checksums::default();
+    // The directories left to list. The empty path is the root.
     let mut pending = vec![Vec::new()];
     while let Some(parent) = pending.pop() {
         let directory = root.directory(&path_of(&parent))?;
@@ -53,6 +55,8 @@ fn identity(directory: &OwnedFd, name: &OsStr) -> io::Result<String> {
     })
 }
 
+/// Adds a directory entry to `sums` under `label`: a regular file's mode, size and contents, a
+/// symlink's target, or the mode of anything else. Returns the entry's type.
 fn add_entry(
     directory: &OwnedFd,
     name: &OsStr,

@@ -67,6 +67,8 @@ impl FileDiff<'_> {
         outcome
     }
 
+    /// Walks the file one window (`WINDOW_BYTES`) at a time, and emits what differs from the target
+    /// node's copy.
     fn compare(&mut self, emit: &mut Emit<'_>) -> Result<CompareOutcome, ContentError> {
         let mut at = 0;
         while at < self.size {
@@ -74,20 +76,25 @@ impl FileDiff<'_> {
                 return Ok(CompareOutcome::Partial { left_bytes: self.size - at });
             }
 
-            let data = self.next_data(at)?;
-            let window = if data == self.size { data } else { data - data % WINDOW_BYTES };
-            self.emit_hole(at..window, emit)?;
-            if window == self.size {
+            // Skip ahead to the next window that has data. Everything before it is a hole.
+            let data_start = self.next_data(at)?;
+            let window_start = if data_start == self.size {
+                data_start
+            } else {
+                data_start - data_start % WINDOW_BYTES
+            };
+            self.emit_hole(at..window_start, emit)?;
+            if window_start == self.size {
                 break;
             }
 
-            let end = self.size.min(window + WINDOW_BYTES);
-            let Some(pieces) = self.read(window..end, data)? else {
-                return Ok(CompareOutcome::Partial { left_bytes: self.size - window });
+            let window_end = self.size.min(window_start + WINDOW_BYTES);
+            let Some(pieces) = self.read(window_start..window_end, data_start)? else {
+                return Ok(CompareOutcome::Partial { left_bytes: self.size - window_start });
             };
-            self.send_window(window..end, &pieces, emit)?;
+            self.send_window(window_start..window_end, &pieces, emit)?;
 
-            at = end;
+            at = window_end;
         }
 
         Ok(CompareOutcome::Complete)
@@ -112,11 +119,16 @@ impl FileDiff<'_> {
         emit(&TreeRecord::Hole(hole))
     }
 
-    /// Reads the data extents in the file range `window` into the buffer, starting at offset
-    /// `data`. Returns `None` if the file has shrunk.
-    fn read(&mut self, window: Range<u64>, data: u64) -> Result<Option<Vec<Range<u64>>>, Errno> {
+    /// Reads the data extents in the file range `window` into the buffer, each at its offset within
+    /// the window, and returns their file ranges. `data_start` is where the first one begins.
+    /// Returns `None` if the file has shrunk.
+    fn read(
+        &mut self,
+        window: Range<u64>,
+        data_start: u64,
+    ) -> Result<Option<Vec<Range<u64>>>, Errno> {
         let mut pieces = Vec::new();
-        let mut begin = data;
+        let mut begin = data_start;
         self.buffer.resize(BLOCK_BYTES, 0);
 
         while begin < window.end {
@@ -144,24 +156,29 @@ impl FileDiff<'_> {
 
     /// Compares the blocks in the file range `window` with the target node's checksums, and sends
     /// the changed ones.
+    /// `pieces` are the window's data extents, which `read` has put into the buffer.
     fn send_window(
         &mut self,
         window: Range<u64>,
         pieces: &[Range<u64>],
         emit: &mut Emit<'_>,
     ) -> Result<(), FrameError> {
-        let bytes =
+        let buffer_range =
             |piece: &Range<u64>| index(piece.start - window.start)..index(piece.end - window.start);
         let mut runs = Runs::default();
-        for number in self.blocks.index_of(window.start)..=self.blocks.index_of(window.end - 1) {
-            let block = clipped(&self.blocks.range(number), &window);
+        for block_index in self.blocks.index_of(window.start)..=self.blocks.index_of(window.end - 1)
+        {
+            let block = clipped(&self.blocks.range(block_index), &window);
             let pieces =
                 pieces.iter().map(|piece| clipped(piece, &block)).filter(|piece| !piece.is_empty());
             let pieces: Vec<_> = pieces.collect();
-            let contents: Vec<_> =
-                pieces.iter().map(|piece| (piece.start, &self.buffer[bytes(piece)])).collect();
-            let had_data = self.blocks.has_data(number);
-            if self.blocks.replace(number, &contents) {
+            let contents: Vec<_> = pieces
+                .iter()
+                .map(|piece| (piece.start, &self.buffer[buffer_range(piece)]))
+                .collect();
+            let had_data = self.blocks.has_data(block_index);
+            // `replace` stores the block's new checksum, and returns whether it changed.
+            if self.blocks.replace(block_index, &contents) {
                 runs.block(&block, &pieces, had_data);
             }
         }
@@ -169,7 +186,9 @@ impl FileDiff<'_> {
         for (run, range) in &runs.0 {
             let offset = range.start;
             let record = match run {
-                Run::Data => TreeRecord::Block(Block { offset, data: &self.buffer[bytes(range)] }),
+                Run::Data => {
+                    TreeRecord::Block(Block { offset, data: &self.buffer[buffer_range(range)] })
+                }
                 Run::Hole => TreeRecord::Hole(Hole { offset, length: range.end - range.start }),
             };
             emit(&record)?;

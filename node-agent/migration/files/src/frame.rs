@@ -108,6 +108,7 @@ impl<R: Read> FrameReader<R> {
         self.fill(&mut header)?;
         let [l0, l1, l2, l3, c0, c1, c2, c3] = header;
         let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
+        // Only the final frame is empty.
         if length == 0 {
             self.check_digest()?;
             return Ok(None);
@@ -118,14 +119,15 @@ impl<R: Read> FrameReader<R> {
         }
 
         self.digest.update(&header);
-        let begin = self.bytes;
+        let payload_offset = self.bytes;
+        // `fill` borrows all of `self`, so the reused buffer is moved out for the call.
         let mut payload = std::mem::take(&mut self.payload);
         payload.resize(length, 0);
         self.fill(&mut payload)?;
         self.payload = payload;
 
         if crc32fast::hash(&self.payload) != u32::from_le_bytes([c0, c1, c2, c3]) {
-            return Err(FrameError::Checksum { bytes: begin });
+            return Err(FrameError::Checksum { bytes: payload_offset });
         }
 
         Ok(Some(&self.payload))

@@ -99,15 +99,15 @@ fn rejects_path_traversal() {
 
 #[test]
 fn never_writes_through_symlinks() {
-    let out = || link_to(EntryKind::Symlink, "out", "../outside");
-    check_entries(vec![out(), entry(EntryKind::File, "out/new")], "open directory out");
-    check_entries(vec![out(), entry(EntryKind::File, "out")], "conflicts with");
-    check_entries(vec![out(), entry(EntryKind::Directory, "out")], "conflicts with");
+    let link_to_outside = || link_to(EntryKind::Symlink, "out", "../outside");
+    check_entries(vec![link_to_outside(), entry(EntryKind::File, "out/new")], "open directory out");
+    check_entries(vec![link_to_outside(), entry(EntryKind::File, "out")], "conflicts with");
+    check_entries(vec![link_to_outside(), entry(EntryKind::Directory, "out")], "conflicts with");
 
-    let file = || link_to(EntryKind::Symlink, "file", "../outside/file");
-    check_entries(vec![file(), entry(EntryKind::File, "file")], "conflicts with");
+    let link_to_outside_file = || link_to(EntryKind::Symlink, "file", "../outside/file");
+    check_entries(vec![link_to_outside_file(), entry(EntryKind::File, "file")], "conflicts with");
     check_entries(
-        vec![out(), link_to(EntryKind::HardLink, "mine", "out/file")],
+        vec![link_to_outside(), link_to(EntryKind::HardLink, "mine", "out/file")],
         "target does not exist",
     );
 
@@ -125,28 +125,28 @@ fn rejects_entries_a_container_cannot_create() {
     use TreePurpose::{Data, Layer, PlainFiles};
 
     let device = |kind, major| Entry { major, ..entry(kind, "x") };
-    let with = |kind, name: &str, value: &str| Entry {
+    let with_xattr = |kind, name: &str, value: &str| Entry {
         attributes: vec![Attribute { name: name.into(), value: value.into() }],
         ..entry(kind, "x")
     };
 
-    for (purpose, entry, is_made) in [
+    for (purpose, entry, is_allowed) in [
         (Layer, device(EntryKind::CharacterDevice, 0), true),
         (Layer, device(EntryKind::CharacterDevice, 1), false),
         (Layer, device(EntryKind::BlockDevice, 8), false),
-        (Layer, with(EntryKind::Directory, "trusted.overlay.opaque", "y"), true),
-        (Layer, with(EntryKind::Directory, "trusted.overlay.redirect", "/old"), true),
-        (Layer, with(EntryKind::Directory, "trusted.overlay.redirect", "/../old"), false),
-        (Layer, with(EntryKind::File, "trusted.overlay.redirect", "/old"), false),
-        (Layer, with(EntryKind::File, "trusted.overlay.metacopy", ""), false),
-        (Data, with(EntryKind::Directory, "trusted.overlay.opaque", "y"), false),
-        (Data, with(EntryKind::Directory, "user.note", "y"), true),
+        (Layer, with_xattr(EntryKind::Directory, "trusted.overlay.opaque", "y"), true),
+        (Layer, with_xattr(EntryKind::Directory, "trusted.overlay.redirect", "/old"), true),
+        (Layer, with_xattr(EntryKind::Directory, "trusted.overlay.redirect", "/../old"), false),
+        (Layer, with_xattr(EntryKind::File, "trusted.overlay.redirect", "/old"), false),
+        (Layer, with_xattr(EntryKind::File, "trusted.overlay.metacopy", ""), false),
+        (Data, with_xattr(EntryKind::Directory, "trusted.overlay.opaque", "y"), false),
+        (Data, with_xattr(EntryKind::Directory, "user.note", "y"), true),
         (Data, Entry { uid: 70_000, ..entry(EntryKind::File, "x") }, true),
         (Data, Entry { uid: 100, ..entry(EntryKind::File, "x") }, false),
         (Data, Entry { gid: 100, ..entry(EntryKind::File, "x") }, false),
         (PlainFiles, entry(EntryKind::File, "x"), true),
         (PlainFiles, Entry { mode: 0o4755, ..entry(EntryKind::File, "x") }, false),
-        (PlainFiles, with(EntryKind::File, "security.capability", ""), false),
+        (PlainFiles, with_xattr(EntryKind::File, "security.capability", ""), false),
         (PlainFiles, link_to(EntryKind::Symlink, "x", "/etc/passwd"), false),
     ] {
         let home = TempDir::new().unwrap();
@@ -158,11 +158,11 @@ fn rejects_entries_a_container_cannot_create() {
         let error = target.apply(after_root(vec![entry.clone()]).as_slice()).unwrap_err();
         assert_eq!(
             matches!(error, TreeApplyError::Forbidden { .. }),
-            !is_made,
+            !is_allowed,
             "{entry:?}: {error}"
         );
 
-        assert_eq!(home.path().join("x").symlink_metadata().is_ok(), is_made, "{entry:?}");
+        assert_eq!(home.path().join("x").symlink_metadata().is_ok(), is_allowed, "{entry:?}");
     }
 }
 
@@ -201,9 +201,9 @@ fn rejects_invalid_entries() {
         "conflicts with",
     );
 
-    let text = link_to(EntryKind::Symlink, "a", "b");
-    let other = link_to(EntryKind::Symlink, "a", "c");
-    check_entries(vec![text, other], "conflicts with");
+    let link_to_b = link_to(EntryKind::Symlink, "a", "b");
+    let link_to_c = link_to(EntryKind::Symlink, "a", "c");
+    check_entries(vec![link_to_b, link_to_c], "conflicts with");
     check_entries(vec![entry(EntryKind::Unknown, "what")], "unknown entry type");
     check_entries(vec![entry(EntryKind::File, "")], "root is not a directory");
     check_entries(vec![Entry { uid: u32::MAX, ..entry(EntryKind::File, "a") }], "invalid UID");
@@ -219,9 +219,12 @@ fn rejects_invalid_entries() {
         "block size of an existing file",
     );
 
-    let twice = Attribute { name: b"user.a".to_vec(), value: vec![] };
+    let attribute = Attribute { name: b"user.a".to_vec(), value: vec![] };
     check_entries(
-        vec![Entry { attributes: vec![twice.clone(), twice], ..entry(EntryKind::File, "a") }],
+        vec![Entry {
+            attributes: vec![attribute.clone(), attribute],
+            ..entry(EntryKind::File, "a")
+        }],
         "duplicate",
     );
 }

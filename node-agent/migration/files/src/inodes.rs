@@ -74,7 +74,8 @@ impl Numbering {
         Ok(Self::Tmpfs { staging, highest, reserved_bytes: 0 })
     }
 
-    /// Creates an inode of a tmpfs for later use.
+    /// Creates an inode with the entry's number in the staging directory of a tmpfs, where it waits
+    /// under that number as its name until [`Self::create`] moves it into place.
     pub(super) fn reserve(&mut self, entry: &Entry, max_bytes: u64) -> Result<(), TreeApplyError> {
         let Self::Tmpfs { staging, highest, reserved_bytes } = self else {
             return invalid_stream("unexpected reservation of an inode");
@@ -88,6 +89,7 @@ impl Numbering {
             return Err(TreeApplyError::TooLarge { max_bytes });
         }
 
+        // Use up the numbers in between, so that the next new inode gets the wanted one.
         for _ in *highest + 1..entry.inode {
             create_unnamed(&*staging)
                 .map_err(|cause| failed("skip to the inode number of", &entry.path, cause))?;
@@ -106,13 +108,16 @@ impl Numbering {
     ) -> Result<(), TreeApplyError> {
         match self {
             Self::Any => create_node(parent, name, entry),
+            // The lowest numbers are set aside for the files that overlayfs and a migration need.
             Self::Ext4(_) if entry.inode < FIRST_CONTAINER_INODE => Err(unavailable(entry)),
             Self::Ext4(goal) => create_at_goal(goal, parent, name, entry),
             Self::Listed(goal, inodes) => {
+                // `create_at_goal` rejects 0, so a path that isn't listed is an error.
                 let inode = inodes.get(&entry.path).copied().unwrap_or(0);
                 create_at_goal(goal, parent, name, &Entry { inode, ..entry.clone() })
             }
             Self::Tmpfs { staging, .. } => {
+                // `reserve` has already created the inode, named after its number.
                 let renamed = renameat_with(
                     staging,
                     entry.inode.to_string(),
@@ -158,6 +163,8 @@ impl Numbering {
     }
 }
 
+/// Creates a file on ext4 with exactly the number `entry.inode`. `goal` only tells ext4 which
+/// number to try first, so a file that gets another one is removed and created again.
 fn create_at_goal(
     goal: &InodeGoal,
     parent: &OwnedFd,

@@ -132,17 +132,18 @@ pub fn distinct_mappers(mut pids: Vec<i32>) -> Vec<i32> {
 /// Parses a line of `/proc/PID/maps` (proc_pid_maps(5)) if it is a shared file mapping. Read-only
 /// mappings count too, because they may have been writable a moment ago.
 fn parse_shared_mapping(line: &[u8], pid: i32) -> Option<MappedFile> {
+    // The fields are: address range, permissions (such as `rw-s`), offset, device, inode and path.
     let mut fields = line.splitn(6, |byte| *byte == b' ');
     let range = text(fields.next()?)?;
-    let flags = fields.next()?;
-    if flags.get(3) != Some(&b's') {
+    let permissions = fields.next()?;
+    if permissions.get(3) != Some(&b's') {
         return None;
     }
 
     let (_, device, inode) = (fields.next()?, text(fields.next()?)?, text(fields.next()?)?);
     let (major, minor) = device.split_once(':')?;
-    let number = |text| u32::from_str_radix(text, 16).ok();
-    let device = makedev(number(major)?, number(minor)?);
+    let parse_hex = |text| u32::from_str_radix(text, 16).ok();
+    let device = makedev(parse_hex(major)?, parse_hex(minor)?);
     let path = fields.next().unwrap_or_default().trim_ascii_start();
 
     let identity = if path.ends_with(b" (deleted)") {

@@ -48,13 +48,15 @@ impl Reservations {
         }
 
         let mut search = Search { after: self.highest, up_to: highest, found: BTreeMap::new() };
-        let mut previous = None;
+        // Repeat until two scans in a row see the same change times on all directories, so that no
+        // file was missed while being renamed. A frozen container needs only one scan.
+        let mut previous_ctimes = None;
         for _ in 0..SCANS_MAX {
-            let seen = Some(search.scan(root)?);
-            if !is_live || seen == previous {
+            let ctimes = Some(search.scan(root)?);
+            if !is_live || ctimes == previous_ctimes {
                 break;
             }
-            previous = seen;
+            previous_ctimes = ctimes;
         }
 
         self.highest = search.found.last_key_value().map_or(self.highest, |(inode, _)| *inode);
@@ -70,10 +72,11 @@ struct Search {
 }
 
 impl Search {
-    /// Scans the tree, and returns when each directory was last changed. Files that vanish or can't
-    /// be read are left to the round, which reports them once the container is frozen.
+    /// Scans the tree, adding the files with numbers in the searched range to `self.found`, and
+    /// returns each directory's change time (ctime). Files that vanish or can't be read are left to
+    /// the round, which reports them once the container is frozen.
     fn scan(&mut self, root: &TreeRoot) -> Result<Vec<(i64, u64)>, TreeSendError> {
-        let mut changed = Vec::new();
+        let mut directory_ctimes = Vec::new();
         let mut usage = PathUsage::default();
         let mut pending = vec![Vec::new()];
 
@@ -92,10 +95,10 @@ impl Search {
                 }
             }
 
-            changed.extend(fstat(&directory).map(|stat| ctime_of(&stat)));
+            directory_ctimes.extend(fstat(&directory).map(|stat| ctime_of(&stat)));
         }
 
-        Ok(changed)
+        Ok(directory_ctimes)
     }
 
     fn visit(&mut self, directory: &OwnedFd, name: &OsStr, path: &[u8]) -> Result<FileType, Errno> {

@@ -99,12 +99,16 @@ impl<W: Write> RoundSender<'_, W> {
         }
     }
 
+    /// Brings the target node's copy of `path` up to date: updates it in place, replaces it or
+    /// creates it. Fails with `Changed` if the tree has changed too much since the scan for that.
     fn try_send(&mut self, path: &[u8]) -> Result<(), TreeSendError> {
         if self.is_done(path) {
             return Ok(());
         }
 
         let changed = || TreeSendError::Changed { path: path_of(path) };
+        // The parent must already exist on the target node, but may have been skipped in this
+        // round.
         let parent = self.tree.node(parent(path));
         if !path.is_empty() && parent.is_none_or(|(_, node)| node.kind != EntryKind::Directory) {
             return Err(changed());
@@ -112,8 +116,8 @@ impl<W: Write> RoundSender<'_, W> {
 
         let found = self.read_entry(path)?;
         if let Some((id, node)) = self.tree.node(path) {
-            let same = node.kind == EntryKind::Directory || self.is_same(id, &found.stat);
-            if same && node.is_compatible(&found.entry) {
+            let is_same_file = node.kind == EntryKind::Directory || self.is_same(id, &found.stat);
+            if is_same_file && node.is_compatible(&found.entry) {
                 return self.send_changes(found, id);
             }
 
@@ -122,7 +126,8 @@ impl<W: Write> RoundSender<'_, W> {
                 return Err(changed());
             }
 
-            self.link_targets.retain(|_, (leader, _)| *leader != id);
+            // Another file has taken the path. Remove the old one, and link nothing more to it.
+            self.link_targets.retain(|_, (linked_id, _)| *linked_id != id);
             self.remove(path.to_vec())?;
         }
 
@@ -140,6 +145,7 @@ impl<W: Write> RoundSender<'_, W> {
         self.stamps.get(&id).is_some_and(|stamp| stamp.inode == stat.st_ino)
     }
 
+    /// Reads the current metadata of `path`, and opens it if it is a regular file.
     fn read_entry<'p>(&mut self, path: &'p [u8]) -> Result<SourceEntry<'p>, TreeSendError> {
         let name = if path.is_empty() { OsStr::new(".") } else { split_checked(path)?.1 };
         let failed = |what| move |cause| read_error(what, path, cause);
@@ -153,11 +159,14 @@ impl<W: Write> RoundSender<'_, W> {
         let mut file = None;
         if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
             let opened = open_file(directory, name).map_err(failed("open"))?;
+            // Stat again, so that the metadata is that of the opened file.
             stat = fstat(&opened).map_err(failed("stat"))?;
             file = Some(opened);
         }
 
         let mut entry = entry_from_stat(path, &stat);
+        // An inode number of zero lets the target choose. The root exists there already, so it
+        // can't be given a number.
         if self.reservations.is_some() && !path.is_empty() {
             entry.inode = stat.st_ino;
         }
@@ -190,10 +199,13 @@ impl<W: Write> RoundSender<'_, W> {
             return Err(TreeSendError::TooMany);
         }
 
+        // If another path of the same inode has been sent, send only a hard link to it.
         let is_hard_linked = found.stat.st_nlink > 1 && found.entry.kind() != EntryKind::Directory;
-        if is_hard_linked && let Some((id, leader)) = self.link_targets.get(&found.stat.st_ino) {
+        if is_hard_linked
+            && let Some((id, existing_path)) = self.link_targets.get(&found.stat.st_ino)
+        {
             let id = *id;
-            let target = leader.clone();
+            let target = existing_path.clone();
             self.tree.add_link(found.path, id);
             let path = found.path.to_vec();
             let kind = EntryKind::HardLink as i32;
@@ -249,21 +261,25 @@ impl<W: Write> RoundSender<'_, W> {
     }
 
     /// Sends a file's metadata and changed content, and records the new state of the target node's
-    /// copy. Unless `always`, the metadata is sent only if content changed.
+    /// copy. Unless `force_metadata`, the metadata is sent only if content changed.
     fn send_entry(
         &mut self,
         found: SourceEntry<'_>,
         mut blocks: BlockChecksums,
-        always: bool,
+        force_metadata: bool,
     ) -> Result<NodeId, TreeSendError> {
-        let before = self.summary.data_bytes;
-        let was_there = self.tree.node(found.path).is_some();
-        if always {
+        let data_bytes_before = self.summary.data_bytes;
+        let exists_on_target = self.tree.node(found.path).is_some();
+        if force_metadata {
             self.announce(&found.entry)?;
         }
 
-        let outcome = self.content(&found, &mut blocks, always);
+        // Record what was sent even if reading fails midway, so that the model still matches the
+        // target node's copy. The error is returned afterwards.
+        let outcome = self.send_content(&found, &mut blocks, force_metadata);
         let id = self.tree.put(&found.entry, blocks);
+        // A file is settled if any later change is sure to show in its timestamps. The next round
+        // rereads the others.
         let mapped = self.mapped.contains(&found.stat, found.path);
         let settled = ctime_of(&found.stat) < self.settled_before
             && !mapped
@@ -273,7 +289,7 @@ impl<W: Write> RoundSender<'_, W> {
             stamp.left_bytes = left_bytes;
         }
 
-        stamp.resent_bytes = was_there.then(|| self.summary.data_bytes - before);
+        stamp.resent_bytes = exists_on_target.then(|| self.summary.data_bytes - data_bytes_before);
         self.stamps.insert(id, stamp);
         match outcome {
             Ok(_) => {}
@@ -292,7 +308,7 @@ impl<W: Write> RoundSender<'_, W> {
 
     /// Sends a file's changed content, preceded by its metadata record unless that was already sent
     /// (`announced`).
-    fn content(
+    fn send_content(
         &mut self,
         found: &SourceEntry<'_>,
         blocks: &mut BlockChecksums,
@@ -301,8 +317,10 @@ impl<W: Write> RoundSender<'_, W> {
         let Some(file) = &found.file else { return Ok(CompareOutcome::Complete) };
         let out = &mut self.out;
         let summary = &mut self.summary;
+        // `self.reading` measures only how fast files are read, so the time spent sending is
+        // subtracted.
         let started = Instant::now();
-        let mut sending = Duration::ZERO;
+        let mut send_time = Duration::ZERO;
 
         let mut emit = |record: &TreeRecord<'_>| {
             let started = Instant::now();
@@ -316,7 +334,7 @@ impl<W: Write> RoundSender<'_, W> {
             }
 
             let sent = out.record(record);
-            sending += started.elapsed();
+            send_time += started.elapsed();
             sent
         };
 
@@ -327,7 +345,7 @@ impl<W: Write> RoundSender<'_, W> {
                 .send(&mut emit);
         if matches!(outcome, Ok(CompareOutcome::Complete)) {
             self.reading.bytes = self.reading.bytes.saturating_add(size);
-            self.reading.took += started.elapsed().saturating_sub(sending);
+            self.reading.took += started.elapsed().saturating_sub(send_time);
         }
 
         outcome

@@ -83,6 +83,7 @@ enum Finding {
 }
 
 impl TreeScan<'_> {
+    /// Walks the tree from its root (the empty path), and returns what the next round must send.
     pub(super) fn run(mut self) -> Result<RoundPlan, TreeSendError> {
         let stat = self.root.stat().map_err(|cause| read_error("stat", b"", cause))?;
         self.entry(Vec::new(), &stat);
@@ -91,6 +92,8 @@ impl TreeScan<'_> {
         while let Some(path) = pending.pop() {
             match self.directory(&path, &mut pending) {
                 Ok(()) => {}
+                // A running container may have removed or replaced the directory. Treat the entries
+                // that weren't seen as deleted.
                 Err(TreeSendError::Read { .. }) if self.live && !path.is_empty() => {
                     self.remove_unseen(&path)
                 }
@@ -99,20 +102,24 @@ impl TreeScan<'_> {
         }
 
         self.touch_directories();
-        let is_lacking = |inode: &u64| {
+        // A scan of only the suspect paths may have skipped the file that a new hard link refers
+        // to. The caller then repeats the scan with every path.
+        let lacks_link_target = |inode: &u64| {
             self.tree.has_inode(*inode) && !self.plan.link_targets.contains_key(inode)
         };
         self.plan.lacks_link_target =
-            self.suspects.is_some() && self.new_links.iter().any(is_lacking);
+            self.suspects.is_some() && self.new_links.iter().any(lacks_link_target);
         Ok(self.plan)
     }
 
     /// Scans the entries of a directory, and adds its subdirectories to `pending`.
     fn directory(&mut self, path: &[u8], pending: &mut Vec<Vec<u8>>) -> Result<(), TreeSendError> {
+        // If the directory still has the same entries, only its suspects (the children that may
+        // have changed) need a visit. `None` means that the whole directory must be listed.
         let is_unchanged = !self.plan.send.contains(path)
             && self.stamp(path).is_some_and(|stamp| stamp.settled && !stamp.needs_listing);
         let suspects = match &mut self.suspects {
-            Some(all) if is_unchanged => Some(all.take_children(path)),
+            Some(all_suspects) if is_unchanged => Some(all_suspects.take_children(path)),
             _ => None,
         };
         if suspects.as_ref().is_some_and(BTreeSet::is_empty) {
@@ -134,7 +141,8 @@ impl TreeScan<'_> {
         }
         self.remove_unseen(path);
 
-        // `touch_directories` takes this back if the entries differ.
+        // The next scan must list the directory again if its metadata differs from what was sent.
+        // `touch_directories` also demands that if entries were added or removed.
         let stat = fstat(&directory).map_err(failed)?;
         if let Some(stamp) = self.stamp(path) {
             stamp.needs_listing = !stamp.matches(&stat);
@@ -193,7 +201,7 @@ impl TreeScan<'_> {
     fn entry(&mut self, path: Vec<u8>, stat: &Stat) {
         self.tree.mark_seen(&path, self.generation);
         self.plan.highest_inode = self.plan.highest_inode.max(stat.st_ino);
-        match self.find(&path, stat) {
+        match self.classify(&path, stat) {
             Finding::Same => return,
             Finding::Changed => {}
             Finding::New => self.add_new(stat),
@@ -213,40 +221,49 @@ impl TreeScan<'_> {
         }
     }
 
-    fn find(&mut self, path: &[u8], stat: &Stat) -> Finding {
+    /// Compares the file at `path` with its stamp, which is the `stat` that it had when it was last
+    /// sent. For a changed file, also adds to the round's size estimates.
+    fn classify(&mut self, path: &[u8], stat: &Stat) -> Finding {
         let Some((id, node)) = self.tree.node(path) else { return Finding::New };
         let Some(stamp) = self.stamps.get(&id).copied() else { return Finding::New };
         let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
 
-        // A directory with another number must be created again, and so must everything in it.
+        // A directory with another inode number must be created again, and so must everything in
+        // it. A `node.inode` of zero means that the transfer doesn't preserve the number.
         let is_renumbered = node.inode != 0 && node.inode != stat.st_ino;
         if kind != node.kind || is_renumbered || self.plan.remove.contains(parent(path)) {
             return Finding::Replaced;
         }
 
         if kind != EntryKind::Directory {
-            let leaders = &mut self.plan.link_targets;
+            // All hard links to an inode must share one node in the model. The first path that the
+            // scan finds becomes the link target, and paths with another node are replaced.
+            let link_targets = &mut self.plan.link_targets;
             let is_hard_linked = stat.st_nlink > 1;
             if stamp.inode != stat.st_ino
                 || is_hard_linked
-                    && leaders.entry(stat.st_ino).or_insert_with(|| (id, path.to_vec())).0 != id
+                    && link_targets.entry(stat.st_ino).or_insert_with(|| (id, path.to_vec())).0
+                        != id
             {
                 return Finding::Replaced;
             }
         }
 
-        let fits = stamp.matches(stat);
-        let suspect = match self.recheck {
+        let is_stat_unchanged = stamp.matches(stat);
+        let needs_recheck = match self.recheck {
             Recheck::Nothing => false,
             Recheck::Unsettled => !stamp.settled || self.mapped.contains(stat, path),
             Recheck::Files => !stamp.settled || kind == EntryKind::File,
         };
-        if fits && !suspect {
+        if is_stat_unchanged && !needs_recheck {
             return Finding::Same;
         }
 
-        let again = if fits { 0 } else { stamp.resent_bytes.unwrap_or(u64::MAX) };
-        self.add_estimate(stat, Some(again.saturating_add(stamp.left_bytes)));
+        // Expect as much change as when the file was last resent. Without that history, expect the
+        // whole file: `add_estimate` caps `u64::MAX` at its size.
+        let changed_bytes =
+            if is_stat_unchanged { 0 } else { stamp.resent_bytes.unwrap_or(u64::MAX) };
+        self.add_estimate(stat, Some(changed_bytes.saturating_add(stamp.left_bytes)));
         Finding::Changed
     }
 

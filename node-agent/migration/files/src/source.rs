@@ -139,6 +139,8 @@ impl TreeSender {
         self.round(out, TreeState::Live, pids, should_continue)
     }
 
+    /// Scans the tree and sends one round: the start record, inode reservations, removals, new and
+    /// changed files, and the digest of the resulting tree.
     fn round(
         &mut self,
         out: impl Write,
@@ -146,6 +148,7 @@ impl TreeSender {
         pids: &[i32],
         should_continue: &dyn Fn() -> bool,
     ) -> Result<FileRoundStats, TreeSendError> {
+        // Only success clears the flag: after an error, the model may not match the target's copy.
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(TreeSendError::Poisoned);
         }
@@ -187,6 +190,7 @@ impl TreeSender {
             reading: &mut self.reading,
             should_continue,
         };
+        // In reverse order, children are removed before their directories.
         for path in plan.remove.into_iter().rev() {
             round.remove(path)?;
         }
@@ -257,6 +261,8 @@ impl TreeSender {
         if plan.lacks_link_target { self.scan_paths(state, mapped, None) } else { Ok(plan) }
     }
 
+    /// Plans a round by scanning the metadata of `suspects`, the paths that may have changed, or of
+    /// every path if that is `None`.
     fn scan_paths(
         &mut self,
         state: TreeState,
@@ -266,6 +272,7 @@ impl TreeSender {
         let recheck = match (self.state, state) {
             // The container hasn't run since the last round.
             (TreeState::Frozen, TreeState::Frozen) => Recheck::Nothing,
+            // On a tmpfs, writes through a mapping never update the timestamps.
             (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) if self.root.tmpfs => {
                 Recheck::Files
             }

@@ -13,34 +13,37 @@ use crate::tree::TreeModel;
 pub(super) struct Suspects(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
 
 impl Suspects {
-    /// Returns `None` if the table can't be read.
+    /// Finds the paths that may have changed since they were sent, by comparing their recorded
+    /// change times with those in ext4's inode table. Files that are mapped with `MAP_SHARED` are
+    /// always included. Returns `None` if the table can't be read.
     pub(super) fn find(
         table: &InodeTable,
         tree: &TreeModel,
         stamps: &Stamps,
         mapped: &MappedFiles,
     ) -> Option<Self> {
-        let mut nodes = Vec::new();
+        let mut suspect_nodes = Vec::new();
         table.read(|ext4| {
             for (id, stamp) in stamps {
-                let is_quiet = stamp.settled
+                let is_unchanged = stamp.settled
                     && !stamp.needs_listing
                     && ext4.change_time(stamp.inode) == Some(stamp.ctime);
-                if !is_quiet || mapped.has_inode(stamp.inode) {
-                    nodes.push(*id);
+                if !is_unchanged || mapped.has_inode(stamp.inode) {
+                    suspect_nodes.push(*id);
                 }
             }
         })?;
 
-        nodes.sort_unstable();
+        suspect_nodes.sort_unstable();
 
         let mut suspects = Self::default();
-        if nodes.is_empty() && !mapped.has_names() {
+        // Avoid walking every path of a large tree when none can match.
+        if suspect_nodes.is_empty() && !mapped.has_names() {
             return Some(suspects);
         }
 
         for (path, id) in tree.paths() {
-            if nodes.binary_search(&id).is_ok() || mapped.has_name(path) {
+            if suspect_nodes.binary_search(&id).is_ok() || mapped.has_name(path) {
                 suspects.add(path);
             }
         }

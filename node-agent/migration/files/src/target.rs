@@ -126,6 +126,7 @@ impl TreeReceiver {
     /// Fails if the stream is corrupt or malicious, if writing fails, or if the resulting tree
     /// differs from the source's. The receiver is unusable afterwards.
     pub fn apply(&mut self, source: impl Read) -> Result<FileRoundStats, TreeApplyError> {
+        // Only success clears the flag, because an error leaves the round half applied.
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(TreeApplyError::Poisoned);
         }
@@ -142,9 +143,9 @@ impl TreeReceiver {
             }
 
             let record = TreeRecord::decode(payload)?;
-            if let (TreeRecord::Entry(entry) | TreeRecord::Reserve(entry), Some(allowed)) =
+            if let (TreeRecord::Entry(entry) | TreeRecord::Reserve(entry), Some(policy)) =
                 (&record, &self.policy)
-                && let Some(reason) = allowed.violation(entry)
+                && let Some(reason) = policy.violation(entry)
             {
                 return Err(TreeApplyError::Forbidden { path: path_of(&entry.path), reason });
             }

@@ -170,6 +170,7 @@ impl TreeModel {
         id
     }
 
+    /// Adds an inode with `entry.path` as its only link. The caller sets its metadata and blocks.
     fn create_node(&mut self, entry: &Entry) -> NodeId {
         let id = NodeId(self.next_id);
         self.next_id += 1;

@@ -160,10 +160,12 @@ impl CgroupTree {
             return Ok(());
         }
 
-        let root =
-            owner(freezer).and_then(|root| root.ok_or(io::ErrorKind::PermissionDenied.into()));
-        let root = root.context("restore cgroups in a container without `systemd: true`")?;
+        let root_uid = owner(freezer)
+            .and_then(|root_uid| root_uid.ok_or(io::ErrorKind::PermissionDenied.into()));
+        let root_uid =
+            root_uid.context("restore cgroups in a container without `systemd: true`")?;
 
+        // The container's own cgroup must come first, and only there. It adds one to the limit.
         if self.0.len() > cgroup::DESCENDANTS_MAX + 1 || self.0.iter().skip(1).any(Subgroup::is_top)
         {
             return Err(OsError::new(
@@ -172,9 +174,10 @@ impl CgroupTree {
             ));
         }
 
-        let create = |one: &Subgroup| {
-            one.create(freezer.dir(), root)
-                .context(format_args!("restore the cgroup /{}", one.path.display()))
+        let create = |subgroup: &Subgroup| {
+            subgroup
+                .create(freezer.dir(), root_uid)
+                .context(format_args!("restore the cgroup /{}", subgroup.path.display()))
         };
         self.0.iter().try_for_each(create)
     }
@@ -194,29 +197,31 @@ impl CgroupTree {
             return Ok(());
         }
 
-        let mut restored =
+        let mut host_pids =
             processes(freezer).map_err(io::Error::other).context("list the restored processes")?;
-        let write = |one: &Subgroup, name: &str, value: &str| {
-            fs::write(freezer.dir().join(&one.path).join(name), value)
-                .context(format_args!("restore {name} of the cgroup /{}", one.path.display()))
+        let write_control_file = |subgroup: &Subgroup, name: &str, value: &str| {
+            fs::write(freezer.dir().join(&subgroup.path).join(name), value)
+                .context(format_args!("restore {name} of the cgroup /{}", subgroup.path.display()))
         };
-        for pid in restored.values() {
+        for pid in host_pids.values() {
             arm_pressure_files(*pid).context("arm a pressure file")?;
         }
 
-        let init = self.of_init();
-        for one in self.0.iter().filter(|one| one.path != init) {
-            let pids = one.processes.iter().filter_map(|process| restored.remove(process));
+        let init_cgroup = self.of_init();
+        for subgroup in self.0.iter().filter(|subgroup| subgroup.path != init_cgroup) {
+            let pids = subgroup.processes.iter().filter_map(|process| host_pids.remove(process));
             for pid in pids {
-                write(one, "cgroup.procs", &pid.to_string())?;
+                write_control_file(subgroup, "cgroup.procs", &pid.to_string())?;
             }
         }
 
-        for one in self.0.iter().filter(|one| !one.is_top()) {
+        // The record is untrusted: write only known settings, and none to the container's own
+        // cgroup, whose limits are the node's to set.
+        for subgroup in self.0.iter().filter(|subgroup| !subgroup.is_top()) {
             let settings =
-                SETTINGS.iter().filter_map(|(name, _)| one.settings.get_key_value(*name));
+                SETTINGS.iter().filter_map(|(name, _)| subgroup.settings.get_key_value(*name));
             for (name, value) in settings {
-                write(one, name, value)?;
+                write_control_file(subgroup, name, value)?;
             }
         }
 
@@ -245,7 +250,12 @@ impl Subgroup {
         self.path.as_os_str().is_empty()
     }
 
-    fn create(&self, top: &Path, root: u32) -> io::Result<()> {
+    /// Creates this cgroup with its owners, controllers and extended attributes. The container's
+    /// own cgroup exists already, and keeps its owners. `root_id` is the host ID of the container's
+    /// root user.
+    fn create(&self, container_cgroup: &Path, root_id: u32) -> io::Result<()> {
+        // The record is untrusted, so allow only what the container could have done itself. The
+        // limit on the number of controllers and attributes just bounds the work.
         let is_valid = self.path.components().all(|part| matches!(part, Component::Normal(_)))
             && self.owners.values().flatten().all(|id| *id < dray_linux::IDS_PER_CONTAINER)
             && self.controllers.len() + self.attributes.len() < ATTRIBUTE_BYTES_MAX
@@ -254,21 +264,21 @@ impl Subgroup {
             return Err(io::ErrorKind::InvalidData.into());
         }
 
-        let dir = top.join(&self.path);
+        let dir = container_cgroup.join(&self.path);
         if !self.is_top() {
             fs::create_dir(&dir)?;
             for name in names(&dir)? {
                 let [user, group] = self.owners.get(&name).copied().unwrap_or_default();
-                chown(dir.join(name), Some(root + user), Some(root + group))?;
+                chown(dir.join(name), Some(root_id + user), Some(root_id + group))?;
             }
         }
 
         for controller in &self.controllers {
-            let lacking = |_| {
+            let missing_controller = |_| {
                 io::Error::other(format!("this node's cgroup v2 has no {controller} controller"))
             };
             fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"))
-                .map_err(lacking)?;
+                .map_err(missing_controller)?;
         }
 
         for (name, value) in &self.attributes {

@@ -104,14 +104,14 @@ pub enum LockError {
 /// or their descriptors can't be read.
 pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     let mut found = Vec::new();
-    for (process, pid) in processes(freezer)? {
-        for fd in descriptors(pid, Path::is_absolute)
-            .context(format_args!("list the open files of process {pid}"))?
+    for (container_pid, host_pid) in processes(freezer)? {
+        for fd in descriptors(host_pid, Path::is_absolute)
+            .context(format_args!("list the open files of process {host_pid}"))?
         {
-            let locks = locks(pid, fd)?;
-            let needs_birth_time = !locks.is_empty() && needs_birth_time(pid, fd)?;
+            let locks = locks(host_pid, fd)?;
+            let needs_birth_time = !locks.is_empty() && needs_birth_time(host_pid, fd)?;
             found.extend(locks.into_iter().map(|lock| HeldLock {
-                process,
+                process: container_pid,
                 fd,
                 lock,
                 needs_birth_time,

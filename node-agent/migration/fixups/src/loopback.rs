@@ -162,6 +162,8 @@ impl Drop for NftSocket {
     }
 }
 
+/// Encodes the netlink messages that create the nftables table `table`, with the chain and the rule
+/// that the module's comment shows.
 fn create(table: &str, flags: TableFlags) -> Vec<u8> {
     let hook = vec![Hook::Number(HookNumber::Inet(InetHookNumber::LocalIn)), Hook::Priority(0)];
     let chain = ChainMessage {

@@ -122,6 +122,8 @@ pub(crate) fn correct(
     setup: &TerminalSetup,
     freezer: &Freezer,
 ) -> Result<(), TerminalError> {
+    // The setup keeps a slave open only for each terminal that controls a session. Other terminals
+    // need no correction.
     if setup.slaves.is_empty() {
         return Ok(());
     }

@@ -51,6 +51,8 @@ impl RestoreTracer {
             return Ok(None);
         }
 
+        // Only the thread that has attached may make ptrace requests, so the new thread attaches,
+        // and this one waits until it has.
         let (seized_sender, seized) = mpsc::channel();
         let (result_sender, result) = mpsc::channel();
         let thread = thread::Builder::new().name("tracer".to_owned()).spawn(move || {
@@ -83,6 +85,8 @@ impl RestoreTracer {
     }
 }
 
+/// Handles the stops of all traced processes until the terminals are set up and no zombie's exit
+/// remains to be corrected. Returns the finished terminal setup.
 fn trace(
     mut setup: TerminalSetup,
     mut exits: PendingExits,
@@ -100,6 +104,7 @@ fn trace(
             }
         }
 
+        // An unknown PID in the container becomes 0, which matches no process.
         let process = container_pids.get(&pid).copied().flatten().map_or(0, u32::cast_signed);
         if stop == StopReason::Syscall
             && let Some(call) = SyscallEntry::entered(pid)?
@@ -112,8 +117,9 @@ fn trace(
         }
 
         let needs_stops = setup.needs_syscall_stops(process) || exits.needs_syscall_stops(process);
-        let how = if needs_stops { ResumeMode::UntilSyscall } else { ResumeMode::Continue };
+        let resume_mode = if needs_stops { ResumeMode::UntilSyscall } else { ResumeMode::Continue };
+        // Pass on a signal that has stopped the process. Zero delivers none.
         let signal = if let StopReason::Signal(signal) = stop { signal } else { 0 };
-        ptrace::resume(pid, how, signal)?;
+        ptrace::resume(pid, resume_mode, signal)?;
     }
 }

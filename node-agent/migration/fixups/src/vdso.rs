@@ -97,6 +97,8 @@ pub fn handler_returns(pids: &[i32]) -> io::Result<HandlerReturns> {
     Ok(all)
 }
 
+/// Returns the addresses in the vDSO to which a process's running signal handlers may return, by
+/// searching its stacks for signal frames. Deducts the searched bytes from `budget_bytes`.
 fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u64>> {
     let mut handlers = KernelThread::get(pid)?.handler_flags()?;
     handlers.retain(|signal, _| !FAULTS.contains(signal));
@@ -108,35 +110,42 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
 
     let mut addresses = BTreeSet::new();
     for thread in KernelThread::all_of(pid)? {
-        let pointer = thread.register("sp")?;
+        let stack_pointer = thread.register("sp")?;
         let signal_stack = thread.signal_stack()?;
-        let is_off_signal_stack = !signal_stack.is_empty() && !signal_stack.contains(&pointer);
-        // Avoids a search of Go's heap, which has its stacks.
+        let is_off_signal_stack =
+            !signal_stack.is_empty() && !signal_stack.contains(&stack_pointer);
+        // If all handlers run on the signal stack, a thread that is off it is in no handler.
+        // Skipping it avoids a search of Go's heap, which holds Go's stacks.
         if all_use_signal_stack && is_off_signal_stack {
             continue;
         }
 
         let tops = thread.stack_tops()?;
-        let mut stack = used_stack(pointer, tops, &mappings);
-        // A handler on the signal stack may have interrupted another on the ordinary stack.
+        let mut stack = used_stack(stack_pointer, tops, &mappings);
+        // Search up to two stacks, because a handler on the signal stack may have interrupted
+        // another handler on the ordinary stack.
         for _ in 0..2 {
             let bytes = stack.end - stack.start;
             if bytes > STACK_BYTES_MAX.min(*budget_bytes) {
-                // What isn't searched may hold a frame.
+                // A stack that is too large to search may hold a frame. Report the vDSO's first
+                // address in its place, so that a target with another vDSO refuses the task.
                 addresses.extend(vdso.current.clone().next());
                 break;
             }
             *budget_bytes -= bytes;
 
-            let found = frames::search(&memory, stack)?;
-            for frame in &found {
+            let signal_frames = frames::search(&memory, stack)?;
+            for frame in &signal_frames {
                 if vdso.contains(frame.instruction_pointer) {
                     addresses.insert(frame.instruction_pointer);
                 }
             }
 
-            let Some(first) = found.iter().rfind(|frame| frame.switches_stack) else { break };
-            stack = used_stack(first.stack_pointer, tops, &mappings);
+            let Some(switching_frame) = signal_frames.iter().rfind(|frame| frame.switches_stack)
+            else {
+                break;
+            };
+            stack = used_stack(switching_frame.stack_pointer, tops, &mappings);
         }
     }
 

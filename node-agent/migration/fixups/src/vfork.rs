@@ -53,6 +53,9 @@ pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
     Ok(())
 }
 
+/// Thaws and refreezes the container until no thread is in vfork(2) or in the vDSO, or until the
+/// timeout, which is no error. Leaves the container frozen. Must run on a thread of its own, whose
+/// exit detaches from the traced threads.
 fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
     let started = Instant::now();
     loop {
@@ -63,6 +66,7 @@ fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
         }
 
         let UnsettledThreads { in_vfork, mut in_vdso } = unsettled;
+        // A thread that a signal has stopped must not run, so it stays in the vDSO.
         in_vdso.retain(|thread| !thread.is_stopped);
         for tid in in_vfork.iter().chain(in_vdso.iter().map(|thread| &thread.tid)) {
             // Fails for a thread that an earlier iteration already seized.

@@ -125,13 +125,20 @@ impl InterruptedCall {
         Some(writes)
     }
 
-    /// Starts a short sleep over, if it has no remainder to go on with. usleep(3) has none.
+    /// Returns the register writes that start a short, relative sleep over from its beginning, or
+    /// `None` for any other call. This is for callers such as usleep(3), which pass no pointer for
+    /// the remaining time, so that the sleep can't be continued.
     fn repeated_short_sleep(self, pid: i32) -> Option<RegisterWrites> {
+        // A call that has been continued before has lost its number, so go by the arguments:
+        // `nanosleep(request, NULL)` or `clock_nanosleep(clock, 0, request, NULL)`. A pointer is
+        // never in the first page, whereas a clock ID is a small number.
         let (number, request) = match self.arguments {
             [request, 0, ..] if request >= PAGE_BYTES => (libc::SYS_nanosleep, request),
             [_clock, 0, request, 0] => (libc::SYS_clock_nanosleep, request),
             _ => return None,
         };
+        // For such a sleep, the kernel saves a clock ID first. For a poll or a futex, it saves a
+        // pointer.
         let has_saved_clock = self.saved[0] < PAGE_BYTES;
         if !has_saved_clock || ![number, libc::SYS_restart_syscall].contains(&self.number) {
             return None;
@@ -143,9 +150,10 @@ impl InterruptedCall {
             .read_exact_at(timespec.as_flattened_mut(), request)
             .ok()?;
         let [seconds, nanoseconds] = timespec.map(u64::from_ne_bytes);
-        let length = Duration::from_secs(seconds).saturating_add(Duration::from_nanos(nanoseconds));
+        let duration =
+            Duration::from_secs(seconds).saturating_add(Duration::from_nanos(nanoseconds));
 
-        (length.as_millis() <= REPEATED_TIMEOUT_MS_MAX.into())
+        (duration.as_millis() <= REPEATED_TIMEOUT_MS_MAX.into())
             .then(|| vec![(libc::ORIG_RAX, number), (libc::RAX, REPEAT)])
     }
 
@@ -158,26 +166,35 @@ impl InterruptedCall {
     fn repeatable(self) -> Option<i64> {
         const HAS_REMAINDER: u64 = 1;
 
+        // `saved` is the union in the kernel's `struct restart_block`. Its first two words are,
+        // with the lower half of a word named first:
+        //
+        // poll:  [descriptor array,          count | has a timeout]
+        // futex: [futex address,             expected value | flags]
+        // sleep: [clock ID | HAS_REMAINDER,  pointer for the remainder]
         let [first, second, third, fourth] = self.arguments;
         // Without descriptors or a timeout, a continued poll looks like a sleep.
-        let is_distinct =
+        let can_tell_poll_from_sleep =
             second > 0 || self.saved[1] == HAS_TIMEOUT || self.number == libc::SYS_poll;
-        let is_poll = is_distinct
+        let is_poll = can_tell_poll_from_sleep
             && [self.saved[0], self.saved[1] & !HAS_TIMEOUT] == [first, second & 0xffff_ffff];
+        // A futex's flags are above 1, which tells them from a poll's timeout flag.
         let is_futex = self.saved[0] == first
             && self.saved[1] << 32 == third << 32
             && self.saved[1] >> 32 > 1
             && first >= PAGE_BYTES;
-        let remainder = (self.saved[0] >> 32 == HAS_REMAINDER).then_some(self.saved[1]);
+        let remainder_pointer = (self.saved[0] >> 32 == HAS_REMAINDER).then_some(self.saved[1]);
 
+        // A sleep qualifies only if its request and its remainder are the same pointer.
         let number = if is_poll {
             libc::SYS_poll
         } else if is_futex {
             libc::SYS_futex
-        } else if remainder == Some(second) {
+        } else if remainder_pointer == Some(second) {
             (first == second).then_some(libc::SYS_nanosleep)?
         } else {
-            (remainder == Some(fourth) && third == fourth).then_some(libc::SYS_clock_nanosleep)?
+            (remainder_pointer == Some(fourth) && third == fourth)
+                .then_some(libc::SYS_clock_nanosleep)?
         };
         [number, libc::SYS_restart_syscall].contains(&self.number).then_some(number)
     }

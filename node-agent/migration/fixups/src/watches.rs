@@ -60,21 +60,23 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
 /// Fails if the watches, `root` or a part of a layer can't be read. Processes, descriptors and
 /// files that vanish meanwhile are skipped.
 pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec<PathBuf>> {
-    let overlay = fdinfo_device(stat(root)?.st_dev);
+    let overlay_device = fdinfo_device(stat(root)?.st_dev);
     let mut watched = BTreeSet::new();
     for &pid in pids {
-        watched.extend(watched_by(pid)?.into_iter().filter(|(device, _)| *device == overlay));
+        watched
+            .extend(watched_by(pid)?.into_iter().filter(|(device, _)| *device == overlay_device));
     }
 
-    let mut found = Vec::new();
+    let mut dangling_links = Vec::new();
     if watched.is_empty() {
-        return Ok(found);
+        return Ok(dangling_links);
     }
 
     for layer in layers {
         let layer = directory(CWD, layer, ResolveFlags::empty())?;
         let device = fdinfo_device(fstat(&layer)?.st_dev);
-        // overlayfs names the layer in the upper half of an inode number.
+        // overlayfs puts the layer's number into the upper half of an inode number. The lower half
+        // is the file's number within that layer.
         let inodes = watched.iter().map(|(_, inode)| (device, inode & 0xffff_ffff)).collect();
 
         let search = find(&layer, inodes);
@@ -84,11 +86,11 @@ pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec
 
         for path in search.paths {
             if is_symlink(&layer, &path)? && leads_nowhere(root, &path)? {
-                found.push(path.into());
+                dangling_links.push(path.into());
             }
         }
     }
-    Ok(found)
+    Ok(dangling_links)
 }
 
 fn is_symlink(layer: &OwnedFd, path: &str) -> io::Result<bool> {
@@ -180,15 +182,16 @@ fn directory(at: impl AsFd, path: &Path, resolve: ResolveFlags) -> rustix::io::R
 /// Searches the container's root filesystem breadth-first for the paths of the `wanted` inodes,
 /// until all are found.
 fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Search {
-    let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    let stay_inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let mut search = Search::default();
-    let mut next = VecDeque::from([PathBuf::from(".")]);
+    let mut pending = VecDeque::from([PathBuf::from(".")]);
+    // The total length of the queued paths, starting with that of ".".
     let mut pending_bytes = 1;
 
-    while let Some(dir) = next.pop_front() {
+    while let Some(dir) = pending.pop_front() {
         pending_bytes -= dir.as_os_str().len();
-        let Some(open) = search.check(directory(root, &dir, within)) else { continue };
-        let Some(entries) = search.check(Dir::read_from(&open)) else { continue };
+        let Some(open_dir) = search.check(directory(root, &dir, stay_inside)) else { continue };
+        let Some(entries) = search.check(Dir::read_from(&open_dir)) else { continue };
 
         for entry in entries {
             let Some(entry) = search.check(entry) else { break };
@@ -197,17 +200,18 @@ fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Search {
                 continue;
             }
 
-            let stat = statat(&open, name, AtFlags::SYMLINK_NOFOLLOW);
+            let stat = statat(&open_dir, name, AtFlags::SYMLINK_NOFOLLOW);
             let Some(stat) = search.check(stat) else { continue };
             let path = dir.join(name);
             if wanted.remove(&(fdinfo_device(stat.st_dev), stat.st_ino)) {
+                // Turn `./a/b` into `/a/b`.
                 search.paths.push(path.to_string_lossy().trim_start_matches('.').to_owned());
             }
 
             let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
             if is_directory && pending_bytes + path.as_os_str().len() <= PENDING_BYTES_MAX {
                 pending_bytes += path.as_os_str().len();
-                next.push_back(path);
+                pending.push_back(path);
             }
         }
 

@@ -35,7 +35,8 @@ impl DirectoryPosition {
         let directory = duplicate_fd(pidfd(pid)?, fd)?;
         let counts_entries = match fstatfs(&directory)?.f_type {
             libc::TMPFS_MAGIC => true,
-            // A merged directory shows one link. It may have been merged since it was opened.
+            // A small offset is a count, because ext4's hashes have 64 bits. A directory may also
+            // have been merged since it was opened, in which case it shows one link.
             libc::OVERLAYFS_SUPER_MAGIC => {
                 u32::try_from(offset).is_ok() || fstat(&directory)?.st_nlink == 1
             }
@@ -45,7 +46,8 @@ impl DirectoryPosition {
             return Ok(Self::Portable);
         }
 
-        // No entry fits into this buffer.
+        // No entry fits into this buffer, so the read consumes nothing: it fails with `EINVAL` if
+        // an entry is left. `ENOENT` means that the directory has been deleted.
         match RawDir::new(&directory, &mut [MaybeUninit::uninit(); 16]).next() {
             None | Some(Err(Errno::NOENT)) => Ok(Self::End),
             Some(Ok(_) | Err(Errno::INVAL)) => Ok(Self::Midway),

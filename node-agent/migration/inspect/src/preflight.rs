@@ -168,29 +168,33 @@ fn scan_repeatedly(
         }
 
         thread::sleep(SCAN_INTERVAL);
-        let again = scan()?;
-        let stays =
+        let latest = scan()?;
+        let was_found_before =
             |blocker: &Blocker| report.blockers.iter().any(|before| before.is_same_as(blocker));
         report = PreflightReport {
-            blockers: again.blockers.iter().filter(|now| stays(now)).cloned().collect(),
-            ..again
+            blockers: latest.blockers.iter().filter(|now| was_found_before(now)).cloned().collect(),
+            ..latest
         };
     }
 
     Ok(report)
 }
 
+/// Builds the preflight report from a container's facts: its blockers, and the sizes that the
+/// target must have capacity for.
 fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
     let sum = |of: fn(&ProcessFacts) -> u64| facts.processes.iter().map(of).sum();
     let mut blockers = evaluate::find_blockers(facts, mounts);
-    let living = || facts.processes.iter().map(|process| process.pid);
-    let zombies = zombies::children_of(living());
-    blockers.extend(zombies::unrestorable(&zombies, living()));
+    let living_pids = || facts.processes.iter().map(|process| process.pid);
+    let zombies = zombies::children_of(living_pids());
+    blockers.extend(zombies::unrestorable(&zombies, living_pids()));
     blockers.extend(zombies::in_chroot(facts.init.pid, || !zombies.is_empty()));
     blockers.extend(terminal_blockers(&facts.processes));
     blockers.extend(facts.processes.iter().flat_map(hidden::blockers));
 
     let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
+    // Shared memory that is mapped already counts in the processes' memory usage. Add the rest of
+    // the unnamed in-memory files, such as memfds that are only open.
     let mapped_bytes = sum(|process| process.memory.anon_shared_bytes);
     let unlinked = evaluate::unlinked_bytes(&facts.processes);
     let unmapped_bytes = unlinked.memory.saturating_sub(mapped_bytes);
@@ -222,6 +226,8 @@ fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
     blockers.into_iter().map(|(process, cause)| Blocker::Terminal { process, cause }).collect()
 }
 
+/// Collects the facts about a container that are quick to read. The fields for file locks and
+/// pending connections stay empty until `add_slow_facts` fills them.
 fn gather(
     init: i32,
     freezer: &Freezer,
@@ -231,12 +237,15 @@ fn gather(
     dray_process::kernel::ensure_readable().map_err(failed)?;
     let pids = freezer.pids()?;
     let mut budget = facts::MemoryBudget::default();
-    let first = facts::process(init, sockets, &mut budget).map_err(failed)?;
+    let init_facts = facts::process(init, sockets, &mut budget).map_err(failed)?;
 
     let mut processes = Vec::new();
     for &pid in &pids {
-        let found =
-            if pid == init { Ok(first.clone()) } else { facts::process(pid, sockets, &mut budget) };
+        let found = if pid == init {
+            Ok(init_facts.clone())
+        } else {
+            facts::process(pid, sockets, &mut budget)
+        };
         // A process that is in the middle of an exec fails only once.
         match found.or_else(|_| facts::process(pid, sockets, &mut budget)) {
             Ok(process) => processes.push(process),
@@ -249,7 +258,7 @@ fn gather(
     budget.check().map_err(failed)?;
     Ok(ContainerFacts {
         processes,
-        init: first,
+        init: init_facts,
         unsupported_root: chroot::unsupported_root(init).map_err(failed)?,
         sharing: vfork::sharing_permanently(&pids),
         mounts: facts::mounts(init).map_err(failed)?,

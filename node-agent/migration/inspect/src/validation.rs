@@ -104,13 +104,14 @@ pub fn validate_images(
         namespaces::validate(&mut images, spec.shares, &security.ids, &processes)?;
     seccomp::ensure_filters(&mut images, &security.filters, &processes)?;
     for process in &processes {
+        // A zombie has no threads, and no memory to check.
         if !process.threads.is_empty() {
             vdso::check(&images, process, &manifest.handler_returns)?;
         }
     }
 
-    let tree = mounts::validate(&mut images, spec, security, mount_namespace)?;
-    files::check(&images, security, &tree)?;
+    let mount_tree = mounts::validate(&mut images, spec, security, mount_namespace)?;
+    files::check(&images, security, &mount_tree)?;
     for lock in &manifest.locks {
         check_lock(lock)?;
     }

@@ -123,11 +123,12 @@ impl EarlyInspection {
     /// Returns `Inspect` if the container can't be read, and `Snapshot` if its checksums can't be
     /// written. [`PendingSnapshot::finish`] reports errors of the background work.
     pub fn finish(self, spec: &DumpSpec) -> Result<PendingSnapshot, VerifyError> {
-        // An exiting process isn't frozen and may be gone by now.
+        // Repeat the early inspection if it has failed or the set of processes has changed: an
+        // exiting process isn't frozen, and may be gone by now.
         let early = self.0.join().ok().filter(|(container, _)| container.is_current(&spec.freezer));
-        let again = || Self::start(spec).0.join();
+        let inspect_again = || Self::start(spec).0.join();
         let (container, mut inspection) =
-            early.map_or_else(again, Ok).map_err(VerifyError::Inspect)?;
+            early.map_or_else(inspect_again, Ok).map_err(VerifyError::Inspect)?;
         if spec.checksums {
             // Compute checksums before CRIU continues and injects its parasite code into the
             // processes.
@@ -135,14 +136,15 @@ impl EarlyInspection {
             contents.write(&spec.images).map_err(VerifyError::Snapshot)?;
         }
 
-        let numbers = inspection.threads(&container).map_err(VerifyError::Inspect)?;
+        let process_fds = inspection.threads(&container).map_err(VerifyError::Inspect)?;
         let stdio = spec.stdio;
         Ok(PendingSnapshot(BackgroundJob::spawn(move || {
             raise_priority(THIS_THREAD);
-            let has = inspection.processes(&container, &numbers)?.finish(&container, stdio)?;
+            let snapshot =
+                inspection.processes(&container, &process_fds)?.finish(&container, stdio)?;
             Ok(CapturedSnapshot {
-                snapshot: has.encode()?,
-                linked_sockets: socket_files::linked(&has, &container)?,
+                snapshot: snapshot.encode()?,
+                linked_sockets: socket_files::linked(&snapshot, &container)?,
             })
         })))
     }
@@ -208,7 +210,7 @@ impl SnapshotLoader {
                 .map_err(VerifyError::Reapply)?;
         }
 
-        // Comes last, because init works on the whole file system above.
+        // The chroot comes last, because the steps above need init to see the whole file system.
         root::restore(&expected, &container).map_err(VerifyError::Reapply)?;
         Ok(RestoreVerifier { expected, container, early: None })
     }
@@ -244,10 +246,10 @@ impl RestoreVerifier {
         let RestoreSpec { verify, cgroups, images, .. } = spec;
 
         if let Some(security) = &spec.security_context
-            && let Some(excess) = confinement::find_violation(container, security, &spec.mounts)
+            && let Some(violation) = confinement::find_violation(container, security, &spec.mounts)
                 .map_err(VerifyError::Inspect)?
         {
-            return Err(VerifyError::Unconfined(excess));
+            return Err(VerifyError::Unconfined(violation));
         }
 
         ContentChecksums::verify(container, images)?;
@@ -263,22 +265,25 @@ impl RestoreVerifier {
             return Ok(());
         }
 
-        let is_unwanted =
-            |one: &Difference<'_>| !is_excused(one, expected, spec, added_restrictions);
+        let is_unwanted = |difference: &Difference<'_>| {
+            !is_excused(difference, expected, spec, added_restrictions)
+        };
 
+        // Fast path: complete the early inspection, and stop if it shows no difference. If it shows
+        // one, or fails, the full inspection below decides.
         if let Some(early) = early
             && let Ok(mut inspection) = early.join()
             && inspection.threads(container).is_ok()
-            && let Ok(has) = inspection.finish(container, StdioPipes::default())
-            && !expected.missing_from(&has).any(|one| is_unwanted(&one))
+            && let Ok(actual) = inspection.finish(container, StdioPipes::default())
+            && !expected.missing_from(&actual).any(|difference| is_unwanted(&difference))
         {
             return Ok(());
         }
 
         // Inspect again: the early inspection may have seen CRIU's own mappings, or missed state
         // that was reapplied later.
-        let has = inspect::all(container).map_err(VerifyError::Inspect)?;
-        let differences: Vec<_> = expected.missing_from(&has).filter(is_unwanted).collect();
+        let actual = inspect::all(container).map_err(VerifyError::Inspect)?;
+        let differences: Vec<_> = expected.missing_from(&actual).filter(is_unwanted).collect();
         if differences.is_empty() {
             Ok(())
         } else {
@@ -333,10 +338,13 @@ pub fn compare(
     let expected = reapply::clamp_limits(expected);
     let container =
         Container::find(init, freezer, Side::Target, None).map_err(VerifyError::Inspect)?;
-    let has = inspect::all(&container).map_err(VerifyError::Inspect)?;
+    let actual = inspect::all(&container).map_err(VerifyError::Inspect)?;
 
-    let is_excused = |one: &Difference<'_>| one.is_rounding() || shares_files && one.is_file_lock();
-    let differences: Vec<_> = expected.missing_from(&has).filter(|one| !is_excused(one)).collect();
+    let is_excused = |difference: &Difference<'_>| {
+        difference.is_rounding() || shares_files && difference.is_file_lock()
+    };
+    let differences: Vec<_> =
+        expected.missing_from(&actual).filter(|difference| !is_excused(difference)).collect();
     if !differences.is_empty() {
         return Err(VerifyError::Changed(summary(
             &expected,

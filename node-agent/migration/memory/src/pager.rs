@@ -144,9 +144,9 @@ impl Pager {
         match clone3(&options).map_err(PagerStartError)? {
             Forked::Child => {
                 // The child must not return, because the stack frames above belong to the parent.
-                let ended = catch_unwind(AssertUnwindSafe(|| run_pager(store, &pids, &theirs)));
+                let outcome = catch_unwind(AssertUnwindSafe(|| run_pager(store, &pids, &theirs)));
                 drop(theirs);
-                exit_now(i32::from(ended.is_err()))
+                exit_now(i32::from(outcome.is_err()))
             }
             Forked::Parent(_, process) => {
                 // The descriptor table is shared, and the child owns and closes these descriptors.
@@ -183,9 +183,9 @@ impl Pager {
         }
 
         // Check for exit first, so that a report sent just before exiting isn't missed.
-        let ended = has_exited(&self.process);
+        let had_exited = has_exited(&self.process);
         let report = match self.receive() {
-            None if !ended => return None,
+            None if !had_exited => return None,
             None => PagerReport::Failed {
                 message: "the pager, which loads the restored container's memory, was killed"
                     .to_owned(),
@@ -253,18 +253,20 @@ fn attach<'a>(
         .open("/dev/userfaultfd")
         .map_err(PagerError::Device)?;
 
-    let number = |pid: i32| container_pid(pid).ok().flatten();
-    let processes: BTreeMap<u32, i32> =
-        pids.iter().filter_map(|pid| Some((number(*pid)?, *pid))).collect();
+    let pid_in_container = |pid: i32| container_pid(pid).ok().flatten();
+    let host_pids: BTreeMap<u32, i32> =
+        pids.iter().filter_map(|pid| Some((pid_in_container(*pid)?, *pid))).collect();
     let mut fetcher = Fetcher::new(AbsentPages::of(&store.processes), shim);
 
-    let attached = map_in_parallel(std::mem::take(&mut store.processes), |(number, stored)| {
-        let pid = *processes.get(&number).ok_or(AttachError::Missing { process: number })?;
-        let process = RestoredProcess { container_pid: number, pid };
+    // Register each process's memory with a userfaultfd.
+    let attached = map_in_parallel(std::mem::take(&mut store.processes), |(inner_pid, stored)| {
+        let pid = *host_pids.get(&inner_pid).ok_or(AttachError::Missing { process: inner_pid })?;
+        let process = RestoredProcess { container_pid: inner_pid, pid };
         Ok((process, process.attach(device.as_fd(), &stored)?, stored))
     });
     let attached = attached.into_iter().collect::<Result<Vec<_>, AttachError>>()?;
 
+    // Eager pages won't fault, so they must be fetched and written before anything runs.
     let mut eager = Vec::new();
     for (_, attached, stored) in &attached {
         eager.extend(attached.eager.iter().flat_map(|span| stored.pages.within(span)));
@@ -280,8 +282,8 @@ fn attach<'a>(
         .into_iter()
         .map(|(_, attached, stored)| attached.into_space(stored.pages))
         .collect();
-    let processes = pids.iter().filter_map(|pid| pidfd(*pid).ok()).collect();
-    Ok(FaultServer::new(store, fetcher, spaces, processes))
+    let pidfds = pids.iter().filter_map(|pid| pidfd(*pid).ok()).collect();
+    Ok(FaultServer::new(store, fetcher, spaces, pidfds))
 }
 
 fn send_report(reports: &OwnedFd, report: &PagerReport) {

@@ -156,6 +156,7 @@ impl PageStore {
         pages: &[u8],
     ) -> Result<(), PageStoreError> {
         let span = pages_at(address, pages.len())?;
+        // The number may stand for a memfd, whose pages go straight into that file.
         if let Some(memfd) = self.memfds.get_mut(&process) {
             return memfd.write(span, pages).map_err(PageStoreError::Write);
         }
@@ -165,20 +166,21 @@ impl PageStore {
             self.processes.entry(process).or_default();
         awaited.remove(span);
 
-        let known: Vec<Extent> = stored.within(span).collect();
-        let known_spans: Ranges = known.iter().map(|extent| extent.span).collect();
-        let unknown = Ranges::from_iter([span]).subtract(&known_spans);
-        let mut fresh = Vec::new();
-        for gap in unknown.iter() {
-            fresh.extend(assign_slots(gap, self.slots.allocate(gap.bytes())));
+        // Pages that are stored already keep their slots. Only the others get new ones.
+        let overwritten: Vec<Extent> = stored.within(span).collect();
+        let overwritten_spans: Ranges = overwritten.iter().map(|extent| extent.span).collect();
+        let without_slots = Ranges::from_iter([span]).subtract(&overwritten_spans);
+        let mut allocated = Vec::new();
+        for gap in without_slots.iter() {
+            allocated.extend(assign_slots(gap, self.slots.allocate(gap.bytes())));
         }
 
         self.backing.ensure_capacity(self.slots.end(), &self.spill_dir)?;
-        for extent in fresh.iter() {
+        for extent in allocated.iter() {
             stored.insert(*extent);
         }
 
-        for extent in known.into_iter().chain(fresh) {
+        for extent in overwritten.into_iter().chain(allocated) {
             let bytes = &pages[within(span, extent.span)];
             self.backing.write(extent.offset, bytes).map_err(PageStoreError::Write)?;
         }

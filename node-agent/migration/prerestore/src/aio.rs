@@ -63,6 +63,8 @@ impl AioContext {
         Ok(Self { ring, requests: slots.saturating_sub(2) / 2, head, unread: unread.into() })
     }
 
+    /// Recreates the context at its original address, with its unread events in their original
+    /// slots.
     pub(crate) fn restore(&self, script: &mut Script) -> Result<()> {
         let Self { ring, requests, head, .. } = *self;
         mappings::validate([ring])?;
@@ -70,13 +72,18 @@ impl AioContext {
         let is_valid =
             ring.bytes() <= SCRATCH.bytes() && slot_address(ring, head) + unread_bytes <= ring.end;
         require(is_valid, Error::Invalid("AIO context"))?;
+        // A context can take thousands of steps, so don't plan more for a script that is full.
         require(!script.is_truncated(), Unsupported::Size)?;
 
+        // io_setup(2) requires a zeroed result, and chooses the ring's address itself. Moving the
+        // ring afterwards gives the context its original ID.
         script.push(Step::Write { address: RESULT, bytes: vec![0; size_of::<u64>()] });
         call!(script, io_setup(requests, RESULT));
         script.push(Step::MoveToScratch { bytes: ring.bytes() });
         mappings::relocate(SCRATCH.start, ring.start, ring.bytes(), script);
 
+        // Advance the ring to `head` with events that are read at once. Then add a placeholder for
+        // each unread event, and overwrite those.
         call!(script, eventfd2(0, 0)).returning(SCRATCH_FD);
         for _ in 0..head {
             self.add_event(script);

@@ -96,14 +96,16 @@ impl FromIterator<Process> for Container {
 }
 
 impl Process {
-    /// Leaves out the threads that exit meanwhile.
+    /// Reads a process by its host PID. Leaves out the threads that exit meanwhile.
     pub(crate) fn read(pid: i32, namespace: PidNamespace) -> Result<Self> {
+        /// `PIDTYPE_PGID` and `PIDTYPE_SID`, the indexes into `signal_struct::pids`.
         const GROUP: usize = 2;
         const SESSION: usize = 3;
 
         let mut threads = Vec::new();
         for handle in KernelThread::all_of(pid)? {
             let task = handle.read()?;
+            // A thread that isn't in the container's PID namespace has the ID zero.
             if let Ok((tid, id @ INIT..)) = namespace.ids_of(&task) {
                 threads.push(Thread { id, tid, handle, task });
             }
@@ -111,12 +113,13 @@ impl Process {
         let leader = threads.first().ok_or(Unsupported::Unsettled)?;
         require(leader.tid == pid, Unsupported::Unsettled)?;
 
-        let creator = leader.task.follow("real_parent", "task_struct")?;
-        let (_, parent) = namespace.ids_of(&creator.follow("group_leader", "task_struct")?)?;
+        let parent_task = leader.task.follow("real_parent", "task_struct")?;
+        let (_, parent) = namespace.ids_of(&parent_task.follow("group_leader", "task_struct")?)?;
+        // Which of the parent's threads has forked matters only for `PR_SET_PDEATHSIG`.
         let mut parent_thread = parent;
         for thread in &threads {
             if thread.task.is_set("pdeath_signal")? {
-                (_, parent_thread) = namespace.ids_of(&creator)?;
+                (_, parent_thread) = namespace.ids_of(&parent_task)?;
             }
         }
 

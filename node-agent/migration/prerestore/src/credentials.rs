@@ -80,14 +80,17 @@ impl Identity {
 }
 
 impl Credentials {
+    /// Reads a `struct cred`, with its IDs as the container sees them.
     pub(crate) fn read(cred: &KernelStruct, spec: &SourceSpec) -> Result<Self> {
         let id = |member| spec.user(cred, member);
 
-        let list = cred.follow("group_info", "group_info")?;
-        let list =
-            read_kernel(list.address_of("gid")?, usize::from(list.get::<u16>("ngroups")?) * 4)?;
+        let group_info = cred.follow("group_info", "group_info")?;
+        let gid_bytes = read_kernel(
+            group_info.address_of("gid")?,
+            usize::from(group_info.get::<u16>("ngroups")?) * 4,
+        )?;
         let supplementary =
-            list.as_chunks().0.iter().map(|id| spec.inside(u32::from_ne_bytes(*id)));
+            gid_bytes.as_chunks().0.iter().map(|id| spec.inside(u32::from_ne_bytes(*id)));
 
         Ok(Self {
             users: [id("uid")?, id("euid")?, id("suid")?, id("fsuid")?],
@@ -102,16 +105,21 @@ impl Credentials {
         })
     }
 
+    /// Gives the current thread these credentials. Fails if they include a capability that the
+    /// target's `sandbox` doesn't allow.
     pub(crate) fn restore(
         &self,
         sandbox: &RestoreSecurityContext,
         script: &mut Script,
     ) -> Result<()> {
-        let all = self.effective | self.permitted | self.inheritable | self.bounding | self.ambient;
-        require(all & !sandbox.capabilities == 0, Error::Invalid("set of capabilities"))?;
+        let requested =
+            self.effective | self.permitted | self.inheritable | self.bounding | self.ambient;
+        require(requested & !sandbox.capabilities == 0, Error::Invalid("set of capabilities"))?;
 
         self.restore_ids(script);
 
+        // An ambient capability must be inheritable first. `CAP_SETPCAP` stays until the last call,
+        // because changing the bounding set and the secure bits needs it.
         if self.inheritable != 0 {
             set_capabilities([CAP_SETPCAP, self.permitted | CAP_SETPCAP, self.inheritable], script);
         }

@@ -152,23 +152,28 @@ impl Files {
         inodes.collect()
     }
 
-    /// Creates the files. Returns a script that activates them, once those of all containers exist.
+    /// Appends the creation of all files to `script`. Returns a second script that activates them,
+    /// and may run only once the files of all containers exist. `shared` are the descriptors by
+    /// which init holds the files without a name.
     pub(crate) fn restore(
         &self,
         shared: &SharedFds,
         now: Clocks,
         script: &mut Script,
     ) -> Result<Script> {
+        // Move what init already holds to descriptors that the task doesn't use.
         let held = STREAM_FDS.iter().chain(shared.values()).copied();
         let mut tables = Tables::new(&self.tables, self.open.len(), held, script)?;
         tables.script.switch_to(INIT);
         let streams = STREAM_FDS.map(|fd| tables.park(fd));
         let shared = shared.iter().map(|(inode, fd)| (*inode, tables.park(*fd))).collect();
 
+        // Create each file in the first process that has it, and then pass it to the others.
         self.create_pipes(&streams, &mut tables)?;
         let mut files: Vec<_> = self.open.iter().enumerate().collect();
         files.sort_by_key(|(_, file)| file.stage());
         for (id, file) in files {
+            // Pipes exist already, and so does a Unix socket that was created with its peer.
             if !tables.has(id) {
                 tables.visit(id);
                 self.create(id, file, &shared, now, &mut tables)?;
@@ -189,6 +194,8 @@ impl Files {
         Ok(activation)
     }
 
+    /// Creates each pipe once, and then all open files that refer to one of its ends. `streams` are
+    /// the container's standard streams, which exist already.
     fn create_pipes(&self, streams: &[Place], tables: &mut Tables<'_>) -> Result<()> {
         let mut by_pipe = BTreeMap::<u64, Vec<FileId>>::new();
         for (id, file) in self.open.iter().enumerate() {
@@ -211,6 +218,7 @@ impl Files {
         Ok(())
     }
 
+    /// Creates one open file in the current process, and puts it at its descriptors there.
     fn create(
         &self,
         id: FileId,
@@ -220,11 +228,12 @@ impl Files {
         tables: &mut Tables<'_>,
     ) -> Result<()> {
         let flags = file.flags & OPEN_FLAGS;
-        let held = |inode| shared.get(inode).copied().ok_or(Error::Invalid("unnamed file"));
+        let held_by_init = |inode| shared.get(inode).copied().ok_or(Error::Invalid("unnamed file"));
         let fd = match &file.object {
             Object::Named(named) => tables.open(|fd, script| named.open(flags, fd, script))?,
-            Object::Unnamed { inode, .. } => tables.reopen(held(inode)?, flags),
-            Object::Memfd(inode) => tables.fetch(held(inode)?),
+            Object::Unnamed { inode, .. } => tables.reopen(held_by_init(inode)?, flags),
+            Object::Memfd(inode) => tables.fetch(held_by_init(inode)?),
+            // `create_pipes` has created all valid ones.
             Object::Pipe { .. } => return Err(Error::Invalid("pipe")),
             Object::Event(event) => tables.open(|fd, script| event.create(fd, now, script))?,
             Object::Inotify(_) => tables.open(Inotify::create)?,
@@ -239,6 +248,7 @@ impl Files {
                 socket.create(fd, tables.lowest_free(), tables.script)?;
                 fd
             }
+            // A Unix socket may be created by another process, so it settles itself.
             Object::Unix(socket) => return socket.create(id, &self.open, tables),
         };
         tables.settle(id, fd);
@@ -256,7 +266,9 @@ impl OpenFile {
         }
     }
 
-    /// Does what needs the other files to exist.
+    /// Restores what needs the other files to exist, such as watches and traffic, and then the
+    /// position, the recipient of `SIGIO` and the status flags. `spare_fd` is the lowest free
+    /// descriptor.
     fn activate(&self, fd: i32, spare_fd: i32, script: &mut Script) -> Result<()> {
         const F_SETSIG: i32 = 10;
         const F_SETOWN_EX: i32 = 15;
@@ -273,11 +285,13 @@ impl OpenFile {
             call!(script, lseek(fd, self.position, libc::SEEK_SET)).returning(self.position);
         }
         if let Some(SignalRecipient { kind, process, users, signal }) = self.recipient {
+            // `F_SETOWN_EX` records the caller's user IDs, which limit whom the signal may reach.
             call!(script, setresuid(users[0], users[1], -1));
             call!(script, fcntl(fd, F_SETOWN_EX, [kind, process]));
             call!(script, fcntl(fd, F_SETSIG, signal));
             call!(script, setresuid(0, 0, -1));
         }
+        // `F_SETFL` fails on an `O_PATH` descriptor.
         if self.flags & libc::O_PATH == 0 {
             call!(script, fcntl(fd, libc::F_SETFL, self.flags & (STATUS_FLAGS | libc::O_ASYNC)));
         }

@@ -140,15 +140,19 @@ impl Listing {
         private
     }
 
-    fn add(&mut self, pid: i32, vma: Vma, free_from: u64, resolver: &Resolver) -> Result<()> {
+    /// Classifies one of the kernel's mappings and adds it to the listing, or fails if the copy
+    /// couldn't recreate it. `previous_end` is where the last accepted mapping ends. A running
+    /// process may change its mappings while they are listed, so they can overlap.
+    fn add(&mut self, pid: i32, vma: Vma, previous_end: u64, resolver: &Resolver) -> Result<()> {
         let span = Span { start: vma.start, end: vma.end };
         let unsupported = || Unsupported::Mapping { address: vma.start, flags: vma.flags };
-        require(free_from <= span.start && is_for_task(span), unsupported())?;
+        require(previous_end <= span.start && is_for_task(span), unsupported())?;
         if is_vdso(&vma) {
             self.vdso.push(span);
             return Ok(());
         }
 
+        // `vma.path` is the address of the mapped file's dentry, or zero for anonymous memory.
         let backing = match vma.path {
             0 if vma.flags & DROPPABLE != 0 => Backing::Droppable,
             0 => Backing::Anonymous,
@@ -167,6 +171,7 @@ impl Listing {
             },
         };
 
+        // The copy maps the file by its path, which must still lead to the same bytes.
         if let Backing::File(file) = &backing
             && !file.is_in_image
         {
@@ -179,19 +184,21 @@ impl Listing {
             require(!is_stale, unsupported())?;
         }
 
-        // A seal has forbidden writes, and the copy gets its seals after its mappings.
+        // These flags mean that a seal has forbidden writes to the mapping. The copy couldn't
+        // reproduce that, because it gets its seals after its mappings.
         require(vma.flags & (SHARED_WRITABLE | MAY_WRITE) != SHARED_WRITABLE, unsupported())?;
 
+        // The remaining flags must be ones that madvise(2) or mlock(2) can set again.
         self.may_have_guards |= vma.flags & MAY_HAVE_GUARDS != 0;
         let mut advice = vma.flags & !(SET_BY_MMAP | BOOKKEEPING | DROPPABLE);
         if vma.flags & SHARED == 0 && resolver.spec.tracking == DirtyTracking::WriteProtect {
-            // The scan of the pages finds them.
+            // Guard pages are supported here, because the scan of the pages finds them.
             advice &= !MAY_HAVE_GUARDS;
         }
         if advice != 0 {
-            let known =
-                SET_BY_MADVISE.iter().fold(LOCKED | LOCKED_ON_FAULT, |all, (flag, _)| all | flag);
-            require(advice & !known == 0, unsupported())?;
+            let restorable =
+                SET_BY_MADVISE.iter().fold(LOCKED | LOCKED_ON_FAULT, |mask, (flag, _)| mask | flag);
+            require(advice & !restorable == 0, unsupported())?;
             self.advice.push((span, advice | vma.flags & PROTECTION));
         }
 
@@ -226,13 +233,15 @@ impl Mapping {
         }
     }
 
+    /// Creates the mapping in the current process of the copy, without its private pages.
     fn map(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
         let Self { span, flags, offset, .. } = *self;
-        let has = |flag, then| if flags & flag == 0 { 0 } else { then };
-        let access = has(SHARED_WRITABLE, libc::O_RDWR);
+        let if_flag = |flag, then| if flags & flag == 0 { 0 } else { then };
+        // Without the flag this is zero, which is `O_RDONLY`.
+        let access = if_flag(SHARED_WRITABLE, libc::O_RDWR);
         let mut kind = libc::MAP_FIXED_NOREPLACE
-            | has(GROWS_DOWN, libc::MAP_GROWSDOWN)
-            | has(NO_RESERVE, libc::MAP_NORESERVE);
+            | if_flag(GROWS_DOWN, libc::MAP_GROWSDOWN)
+            | if_flag(NO_RESERVE, libc::MAP_NORESERVE);
         kind |= if self.is_private() { libc::MAP_PRIVATE } else { libc::MAP_SHARED };
 
         match &self.backing {
@@ -240,6 +249,8 @@ impl Mapping {
             Backing::File(file) => file.open(access, SCRATCH_FD, script)?,
             Backing::SharedMemory { inode } | Backing::Deleted { inode } => {
                 let fd = shared.get(inode).ok_or(Error::Invalid("shared mapping"))?;
+                // A read-only mapping needs a read-only description of its own. Otherwise
+                // mprotect(2) could make it writable.
                 if access == libc::O_RDWR {
                     script.borrow_from_init(*fd);
                 } else {
@@ -257,7 +268,7 @@ impl Mapping {
         call!(script, mmap(span.start, span.bytes(), flags & PROTECTION, kind, SCRATCH_FD, offset))
             .returning(span.start);
         if self.backing == Backing::Droppable {
-            // Before Linux 6.11, the ordinary mapping stays.
+            // Replace the ordinary mapping. Before Linux 6.11 this fails, and that one stays.
             let kind = MAP_DROPPABLE | libc::MAP_ANONYMOUS | libc::MAP_FIXED;
             call!(script, mmap(span.start, span.bytes(), flags & PROTECTION, kind, -1, 0))
                 .tolerating(libc::EINVAL);
@@ -310,8 +321,10 @@ pub(crate) fn relocate(from: u64, to: u64, bytes: u64, script: &mut Script) {
 }
 
 impl LateMemory {
-    /// `present` are the private pages of a frozen process.
+    /// Reads the late mappings of a frozen process, with their private pages. `present` are all
+    /// private pages that the process has.
     pub(crate) fn read(pid: i32, listing: &Listing, present: &Ranges) -> Result<Self> {
+        /// These pages aren't pre-copied, so they all add to the freeze time.
         const BYTES_MAX: u64 = 32 << 20;
 
         let wanted: Ranges =
@@ -334,6 +347,8 @@ impl LateMemory {
         })
     }
 
+    /// Creates the late mappings with their pages. Then applies guard pages, madvise(2) and
+    /// mlock(2) to all mappings, including those of the layout.
     pub(crate) fn restore(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
         validate(self.mappings.iter().map(|mapping| mapping.span))?;
         validate(self.guards.iter().copied())?;
@@ -363,7 +378,7 @@ impl LateMemory {
                 );
 
                 if flags & PROTECTION == 0 {
-                    // The pages are locked, but can't be faulted in.
+                    // `PROT_NONE` pages can't be faulted in, so mlock2(2) fails after locking them.
                     script.tolerating(libc::ENOMEM);
                 }
             }

@@ -122,6 +122,8 @@ impl Resolver {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Finds out what a link in `/proc` leads to, such as `fd/3` or `exe`. The result is `Other`
+    /// for anything that the copy can't open or create again.
     fn follow(&self, link: PathBuf) -> io::Result<Linked> {
         let path = fs::read_link(&link)?;
         if !is_allowed(&path) {
@@ -130,6 +132,8 @@ impl Resolver {
 
         let metadata = fs::metadata(&link)?;
         let is_memory = is_shared_memory(metadata.dev());
+        // The kernel appends " (deleted)" to the path of every file without a name, including those
+        // that never had one.
         Ok(match path.as_os_str().as_bytes().strip_suffix(DELETED) {
             Some(name) if is_memory && name.starts_with(b"/SYSV") => {
                 Linked::SystemV { id: metadata.ino().try_into().map_err(io::Error::other)? }
@@ -138,10 +142,11 @@ impl Resolver {
                 let name = CString::new(name.strip_prefix(b"/memfd:").unwrap_or(name))?;
                 Linked::Unnamed(Arc::new(UnnamedFile { link, name, directory: None, metadata }))
             }
+            // A real file that was called `/[aio]` would be on the root's file system.
             Some(b"/[aio]") if !self.is_on_device(Path::new("/"), &metadata)? => Linked::AioRing,
-            Some(former) if metadata.is_file() && metadata.nlink() == 0 => {
-                let former = Path::new(OsStr::from_bytes(former));
-                match former.parent().zip(former.file_name()) {
+            Some(former_path) if metadata.is_file() && metadata.nlink() == 0 => {
+                let former_path = Path::new(OsStr::from_bytes(former_path));
+                match former_path.parent().zip(former_path.file_name()) {
                     Some((directory, name)) if self.is_on_device(directory, &metadata)? => {
                         let name = CString::new(name.as_bytes())?;
                         Linked::Unnamed(Arc::new(UnnamedFile {
@@ -155,10 +160,11 @@ impl Resolver {
                 }
             }
             None if can_reopen(&metadata) => {
-                let is_stable = self.spec.container.stable_devices.contains(&metadata.dev());
+                let keeps_inode_numbers =
+                    self.spec.container.stable_devices.contains(&metadata.dev());
                 Linked::Named(Arc::new(NamedFile {
                     path: CString::new(path.as_os_str().as_bytes())?,
-                    inode: is_stable.then_some(metadata.ino()),
+                    inode: keeps_inode_numbers.then_some(metadata.ino()),
                     is_in_image: self.is_in_image(&path),
                 }))
             }

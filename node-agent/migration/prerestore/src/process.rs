@@ -80,20 +80,25 @@ pub(crate) struct Zombie {
 }
 
 impl Settings {
+    /// Reads what the threads of a living process share. Fails if the process is stopped or
+    /// exiting, has a terminal, or wouldn't send `SIGCHLD` when it exits.
     pub(crate) fn read(process: &Process, resolver: &Resolver) -> Result<Self> {
         /// `SIGNAL_STOP_STOPPED` and `SIGNAL_GROUP_EXIT`.
         const STOPPED_OR_EXITING: u32 = 0b101;
 
-        let shared = &process.shared;
-        require(shared.get::<u32>("flags")? & STOPPED_OR_EXITING == 0, Unsupported::Unsettled)?;
-        require(!shared.is_set("tty")?, Unsupported::Terminal)?;
+        let signal_struct = &process.shared;
+        require(
+            signal_struct.get::<u32>("flags")? & STOPPED_OR_EXITING == 0,
+            Unsupported::Unsettled,
+        )?;
+        require(!signal_struct.is_set("tty")?, Unsupported::Terminal)?;
         require(
             process.task().get::<i32>("exit_signal")? == libc::SIGCHLD,
             Unsupported::CloneFlags,
         )?;
 
         let fs = process.task().follow("fs", "fs_struct")?;
-        let limits = words(shared.bytes("rlim")?);
+        let limits = words(signal_struct.bytes("rlim")?);
         Ok(Self {
             program: Program::read(process, resolver)?,
             root: resolver
@@ -106,8 +111,8 @@ impl Settings {
                 .named()?,
             umask: fs.get("umask")?,
             limits: std::array::from_fn(|resource| limits.as_chunks().0[resource]),
-            oom_score_adjustment: shared.get::<u16>("oom_score_adj")?.cast_signed(),
-            is_subreaper: shared.is_set("is_child_subreaper")?,
+            oom_score_adjustment: signal_struct.get::<u16>("oom_score_adj")?.cast_signed(),
+            is_subreaper: signal_struct.is_set("is_child_subreaper")?,
             handlers: Handlers::read(process)?,
             timer: IntervalTimer::read(process)?,
             posix_timers: PosixTimers::read(process)?,
@@ -134,11 +139,12 @@ impl Settings {
         Ok(())
     }
 
-    /// The second part, after which no file can be opened. No limit exceeds those that the process
-    /// `has`.
+    /// Restores the second part of the settings, after which no file can be opened: the root
+    /// directory and the limits may prevent it. `current_limits` are those that the target has
+    /// given the copy.
     pub(crate) fn restore_after_files(
         &self,
-        has: &Limits,
+        current_limits: &Limits,
         now: Clocks,
         script: &mut Script,
     ) -> Result<()> {
@@ -157,9 +163,10 @@ impl Settings {
             timer.restore(now, script);
         }
 
-        for (resource, (wanted, has)) in self.limits.iter().zip(has).enumerate() {
-            if wanted != has {
-                call!(script, setrlimit(resource, wanted.map(|limit| limit.min(has[1]))));
+        for (resource, (wanted, current)) in self.limits.iter().zip(current_limits).enumerate() {
+            // The source can't raise a limit above the target's hard limit, `current[1]`.
+            if wanted != current {
+                call!(script, setrlimit(resource, wanted.map(|limit| limit.min(current[1]))));
             }
         }
         Ok(())
@@ -182,6 +189,7 @@ impl Program {
             *address = mm.get(name)?;
         }
 
+        // `def_flags` is set by mlockall(2) with `MCL_FUTURE`.
         require(!mm.is_set("def_flags")?, Unsupported::AddressSpace)?;
 
         let flags: u64 = mm.get("flags")?;
@@ -194,22 +202,27 @@ impl Program {
             landmarks,
             auxiliary_vector: auxiliary_vector(&mm)?,
             barriers: mm.get("membarrier_state")?,
+            // The filter is the nine bits above the two of the dumpable mode.
             coredump_filter: flags >> 2 & 0x1ff,
             disables_huge_pages: flags & HUGE_PAGES_DISABLED != 0,
             is_dumpable: is_dumpable(task, flags)?,
         })
     }
 
+    /// Restores the executable, the addresses that `/proc/PID/stat` shows, and the settings of the
+    /// address space.
     fn restore(&self, script: &mut Script) -> Result<()> {
+        // Build a `struct prctl_mm_map`: the landmarks, a pointer to the auxiliary vector, and one
+        // word with the vector's size and the executable's descriptor.
         let entries = self.auxiliary_vector.iter().chain(&[[libc::AT_NULL; 2]]);
-        let pointee: Vec<u8> = entries.flatten().flat_map(|word| word.to_ne_bytes()).collect();
-        let size_and_fd = pointee.len() as u64 | u64::from(SCRATCH_FD.unsigned_abs()) << 32;
+        let auxv_bytes: Vec<u8> = entries.flatten().flat_map(|word| word.to_ne_bytes()).collect();
+        let size_and_fd = auxv_bytes.len() as u64 | u64::from(SCRATCH_FD.unsigned_abs()) << 32;
         let words = [&self.landmarks[..], &[0, size_and_fd]].concat();
-        let bytes = size_of_val(&words[..]);
-        let map = Nested { words, pointer: LANDMARKS.len(), pointee };
+        let mm_map_bytes = size_of_val(&words[..]);
+        let mm_map = Nested { words, pointer: LANDMARKS.len(), pointee: auxv_bytes };
 
         self.executable.open(libc::O_RDONLY, SCRATCH_FD, script)?;
-        call!(script, prctl(libc::PR_SET_MM, libc::PR_SET_MM_MAP, map, bytes));
+        call!(script, prctl(libc::PR_SET_MM, libc::PR_SET_MM_MAP, mm_map, mm_map_bytes));
         call!(script, close(SCRATCH_FD));
 
         call!(script, prctl(libc::PR_SET_THP_DISABLE, u32::from(self.disables_huge_pages)));
@@ -241,6 +254,7 @@ fn is_dumpable(task: &KernelStruct, mm_flags: u64) -> Result<bool> {
 }
 
 impl Zombie {
+    /// Reads a process that has exited, but that its parent hasn't waited for.
     pub(crate) fn read(process: &Process, spec: &SourceSpec) -> Result<Self> {
         const SIGNAL_GROUP_EXIT: u32 = 4;
 
@@ -248,16 +262,20 @@ impl Zombie {
         require(task.is_set("exit_state")? && process.threads.len() == 1, Unsupported::Unsettled)?;
         require(task.get::<i32>("exit_signal")? == libc::SIGCHLD, Unsupported::CloneFlags)?;
 
+        // As in wait(2), the status of exit_group(2) or of a fatal signal takes precedence.
         let has_group_code = process.shared.get::<u32>("flags")? & SIGNAL_GROUP_EXIT != 0;
         let status = if has_group_code {
             process.shared.get("group_exit_code")?
         } else {
             task.get("exit_code")?
         };
+        // The copy will kill itself with the same signal, so only common ones that dump no core are
+        // accepted. Zero is a normal exit.
         let signal = libc::WTERMSIG(status);
-        let is_quiet = [0, libc::SIGHUP, libc::SIGINT, libc::SIGKILL, libc::SIGPIPE, libc::SIGTERM]
-            .contains(&signal);
-        require(is_quiet, Unsupported::Signal(signal))?;
+        let can_replay_exit =
+            [0, libc::SIGHUP, libc::SIGINT, libc::SIGKILL, libc::SIGPIPE, libc::SIGTERM]
+                .contains(&signal);
+        require(can_replay_exit, Unsupported::Signal(signal))?;
 
         Ok(Self {
             id: process.id,

@@ -64,32 +64,39 @@ impl Handlers {
 }
 
 impl Pending {
-    /// Reads a member that is a `struct sigpending`.
+    /// Reads the pending signals of a thread or process, from the `struct sigpending` that is
+    /// `member` of `owner`.
     pub(crate) fn read(owner: &KernelStruct, member: &str) -> Result<Self> {
-        let mut unexplained: u64 = owner.get(&format!("{member}.signal"))?;
+        // This starts as the mask of all pending signals, and loses each that has a queued
+        // `siginfo_t`. A signal without one couldn't be queued again as it was.
+        let mut without_info: u64 = owner.get(&format!("{member}.signal"))?;
         let mut signals = Vec::new();
-        if unexplained == 0 {
+        if without_info == 0 {
             return Ok(Self(signals));
         }
 
         for queued in owner.list(&format!("{member}.list"), "sigqueue", "list")? {
             let signal = queued.get("info.si_signo")?;
+            // The signal must stay pending while the copy is built, without stopping or killing it.
             require(can_wait(signal), Unsupported::Signal(signal))?;
-            unexplained &= !bit(signal);
+            without_info &= !bit(signal);
 
+            // A POSIX timer's signal is left out, because the restored timer queues it again.
             if queued.get::<u32>("flags")? & OF_POSIX_TIMER == 0 {
                 signals.push((signal, ByteBuf::from(queued.bytes("info")?)));
             }
         }
 
         require(
-            unexplained == 0,
-            Unsupported::Signal(unexplained.trailing_zeros().cast_signed() + 1),
+            without_info == 0,
+            Unsupported::Signal(without_info.trailing_zeros().cast_signed() + 1),
         )?;
         Ok(Self(signals))
     }
 
-    /// Queues the signals for one `thread`, or for any. Only the recipient may name their senders.
+    /// Queues the signals for one `thread`, or for the whole process if that is `None`. The
+    /// script's current thread must be the recipient, because the kernel lets a thread forge the
+    /// sender in a `siginfo_t` only when it signals itself.
     pub(crate) fn restore(
         &self,
         process: Id,

@@ -161,6 +161,8 @@ impl Source {
         self.containers.values().map(|one| one.shared.compare_time).sum()
     }
 
+    /// Sends one round: selects each container on the target in turn, and calls `send` for it. The
+    /// first round starts with `Update::Begin`.
     fn send_each(
         &mut self,
         sink: &mut dyn Sink,

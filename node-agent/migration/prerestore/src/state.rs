@@ -96,7 +96,9 @@ impl State {
         }
     }
 
-    /// The second script lets connections send, so it must wait for the first of all containers.
+    /// Plans the two scripts that complete the copy. The first creates all objects. The second
+    /// activates the files, drops the privileges and sets the registers. It lets connections send,
+    /// so it may run only after the first script of every container.
     pub(crate) fn plan(
         &self,
         tree: &Tree<'_>,
@@ -106,29 +108,33 @@ impl State {
     ) -> Result<[Script; 2]> {
         self.ensure_covers(tree)?;
 
-        let mut first = Script::default();
-        first.switch_to(INIT);
-        self.namespaces.restore(&baseline.dev, &mut first)?;
-        let held = self.create_small_files(shared.clone(), &mut first)?;
-        self.restore_relatives(tree.clone(), &mut first);
-        self.restore_memory(&held, baseline, &mut first)?;
+        let mut creation = Script::default();
+        creation.switch_to(INIT);
+        self.namespaces.restore(&baseline.dev, &mut creation)?;
+        let held_by_init = self.create_small_files(shared.clone(), &mut creation)?;
+        self.restore_relatives(tree.clone(), &mut creation);
+        self.restore_memory(&held_by_init, baseline, &mut creation)?;
 
-        let mut second = self.files.restore(&held, now, &mut first)?;
-        second.push(Step::Barrier);
+        let mut activation = self.files.restore(&held_by_init, now, &mut creation)?;
+        activation.push(Step::Barrier);
         for (&id, process) in &self.processes {
-            process.finish(id, baseline, now, &mut second)?;
+            process.finish(id, baseline, now, &mut activation)?;
         }
-        second.push(Step::Barrier);
+        activation.push(Step::Barrier);
+        // Registers come last, because a thread that has them can make no more calls.
         for (thread, registers) in self.processes.values().flat_map(|process| &process.threads) {
-            second.switch_to(thread.id);
-            second.push(Step::SetRegisters(Box::new(registers.clone())));
+            activation.switch_to(thread.id);
+            activation.push(Step::SetRegisters(Box::new(registers.clone())));
         }
-        Ok([first, second])
+        Ok([creation, activation])
     }
 
-    /// A thread that was left out would keep all capabilities.
+    /// Checks that the state describes exactly the processes and threads that the copy has in
+    /// `tree`. A thread that the source left out would keep all capabilities.
     fn ensure_covers(&self, tree: &Tree<'_>) -> Result<()> {
         let zombies: BTreeSet<_> = self.zombies.iter().map(|zombie| zombie.id).collect();
+        // A zombie that leads a session is in the tree already. Its exit ends only its main thread,
+        // so it must have no others.
         let living = tree.keys().filter(|id| !zombies.contains(id) || !tree[id].threads.is_empty());
         require(self.processes.keys().eq(living), Error::Invalid("set of processes"))?;
         require(
@@ -137,6 +143,7 @@ impl State {
         )?;
 
         for (id, process) in &self.processes {
+            // The state lists the main thread first, and the tree lists only the others.
             let mut ids = process.threads.iter().map(|(thread, _)| thread.id);
             let is_same = ids.next() == Some(*id)
                 && ids.len() == tree[id].threads.len()
@@ -179,6 +186,8 @@ impl State {
         }
     }
 
+    /// Restores the memory that the layout leaves out, and the settings that must precede the
+    /// files. The processes do their parts in parallel.
     fn restore_memory(
         &self,
         shared: &SharedFds,
@@ -199,6 +208,7 @@ impl State {
                 context.restore(script)?;
             }
 
+            // If the target has another vDSO, a proxy takes the place of the original's.
             if let Some(replacement) = &baseline.vdso {
                 process
                     .vdso
@@ -215,6 +225,7 @@ impl State {
         for segment in &self.segments {
             segment.mark(script);
         }
+        // Seals come after the mappings, which they could forbid.
         for memory in &self.shared_memory {
             memory.restore(shared, script)?;
         }

@@ -35,10 +35,13 @@ pub(crate) struct Segment {
 pub(crate) struct Unclaimed(BTreeMap<i32, String>);
 
 impl Unclaimed {
+    /// Lists the shared memory segments in the IPC namespace of `init`. Fails if the namespace has
+    /// semaphores or message queues.
     pub(crate) fn read(init: &Process) -> Result<Self> {
         let namespace =
             init.task().follow("nsproxy", "nsproxy")?.follow("ipc_ns", "ipc_namespace")?;
-        // Three structs, each of which starts with its number of objects.
+        // `ids` is an array of three `struct ipc_ids`, each of which starts with its number of
+        // objects as an `int`.
         let tables = namespace.bytes("ids")?;
         let [has_semaphores, has_queues, has_segments] =
             [0, 1, 2].map(|table| tables[table * tables.len() / 3..][..4] != [0; 4]);
@@ -49,6 +52,7 @@ impl Unclaimed {
 
         let mut lines = BTreeMap::new();
         if has_segments {
+            // After a heading, each line describes a segment, with its ID in the second column.
             for line in in_namespace_of(init.pid, || fs::read_to_string("/proc/sysvipc/shm"))?
                 .lines()
                 .skip(1)
@@ -90,6 +94,8 @@ pub(crate) fn choose_next_id(pid: i32, id: i32) -> io::Result<()> {
 }
 
 impl Segment {
+    /// Reads the segment that a `line` of `/proc/sysvipc/shm` describes. `mappings` are those of
+    /// all processes, each with its host PID.
     fn read(line: &str, mappings: &[(i32, &Mapping)], spec: &SourceSpec) -> Result<Self> {
         let [key, id, mode, size, _, _, _, user, group, ..] =
             line.split_ascii_whitespace().collect::<Vec<_>>()[..]
@@ -99,16 +105,21 @@ impl Segment {
         let id = id.parse().map_err(io::Error::other)?;
         let size: u64 = size.parse().map_err(io::Error::other)?;
 
-        let own: Vec<_> =
-            mappings.iter().filter(|(_, one)| one.backing == Backing::SystemV { id }).collect();
-        let is_whole = |one: &Mapping| {
-            one.offset == 0 && one.span.bytes() == size.next_multiple_of(PAGE_BYTES)
+        let attachments: Vec<_> = mappings
+            .iter()
+            .filter(|(_, mapping)| mapping.backing == Backing::SystemV { id })
+            .collect();
+        // The copy attaches segments with shmat(2), which can't map a part, and fills them at the
+        // scratch addresses.
+        let is_whole = |mapping: &Mapping| {
+            mapping.offset == 0 && mapping.span.bytes() == size.next_multiple_of(PAGE_BYTES)
         };
         require(
-            size <= SCRATCH.bytes() && own.iter().all(|(_, one)| is_whole(one)),
+            size <= SCRATCH.bytes() && attachments.iter().all(|(_, mapping)| is_whole(mapping)),
             Unsupported::Ipc,
         )?;
-        let (pid, mapping) = own.first().ok_or(Unsupported::Ipc)?;
+        // The content is read through any one of the attachments.
+        let (pid, mapping) = attachments.first().ok_or(Unsupported::Ipc)?;
 
         Ok(Self {
             id,

@@ -150,6 +150,8 @@ impl Target {
 }
 
 impl ContainerCopy {
+    /// Takes over a blank init: stops it, clears what it has inherited, and puts it into the
+    /// sandbox. All other processes of the copy descend from it.
     fn new(blank: BlankInit, clock_offsets: Clocks, replaces_vdso: bool) -> Result<Self> {
         let init = blank.pid;
         let sandbox = blank.sandbox.clone();
@@ -164,7 +166,7 @@ impl ContainerCopy {
         clock_offsets.enter(&mut script);
         credentials::confine(&sandbox, last_capability()?, &mut script);
         call!(script, setrlimit(OPEN_FILES, limits[OPEN_FILES]));
-        // Otherwise each lone page could take a huge one.
+        // With transparent huge pages, writing a single page could allocate 2 MiB.
         call!(script, prctl(libc::PR_SET_THP_DISABLE, 1));
         tracer.run(&script)?;
 

@@ -55,16 +55,19 @@ struct Scheduling {
 }
 
 impl ThreadState {
+    /// Reads a thread's own state. Fails if it has settings that the copy's threads can't get.
     pub(crate) fn read(thread: &Thread, process: &Process, spec: &SourceSpec) -> Result<Self> {
         let task = &thread.task;
-        for shared in ["files", "fs", "nsproxy"] {
-            require(task.bytes(shared)? == process.task().bytes(shared)?, Unsupported::CloneFlags)?;
+        // The copy's threads share these with their main thread.
+        for member in ["files", "fs", "nsproxy"] {
+            require(task.bytes(member)? == process.task().bytes(member)?, Unsupported::CloneFlags)?;
         }
 
         let flags: u64 = task.get("atomic_flags")?;
         require(flags & SPECULATION_CONTROLS == 0, Unsupported::Scheduling)?;
         let personality = task.get("personality")?;
         require(personality & !PERSONALITIES == 0, Unsupported::Sandbox)?;
+        // Outside a login session, `loginuid` is -1, which is no user of the container.
         require(!task.has("loginuid") || spec.user(task, "loginuid").is_err(), Unsupported::Login)?;
 
         Ok(Self {
@@ -87,7 +90,8 @@ impl ThreadState {
         })
     }
 
-    /// Leaves the thread without its builder's capabilities.
+    /// Restores the thread's own state, and drops the capabilities that it had while the copy was
+    /// built.
     pub(crate) fn restore(
         &self,
         process: Id,
@@ -107,12 +111,14 @@ impl ThreadState {
         self.scheduling.restore(script)?;
         self.pending.restore(process, Some(self.id), script)?;
 
+        // Credentials come late, because the calls above may need the capabilities.
         self.credentials.restore(sandbox, script)?;
         if self.no_new_privileges {
             call!(script, prctl(libc::PR_SET_NO_NEW_PRIVS, 1));
         }
 
-        // New credentials clear this. Only the shim can enforce a lease, so init must die with it.
+        // Changing credentials clears the parent-death signal, so it comes last. Init must die with
+        // its parent, the shim, because only the shim can enforce a lease.
         let signal = if self.id == crate::INIT { libc::SIGKILL } else { self.parent_death_signal };
         call!(script, prctl(libc::PR_SET_PDEATHSIG, signal));
         Ok(())

@@ -90,14 +90,17 @@ impl Node {
 /// Lists the processes that forking can recreate, parents first. No ID is used twice, although a
 /// running container may have reused one while it was read.
 pub(crate) fn creation_order(tree: &Tree<'_>) -> Vec<Id> {
-    let mut nodes: Vec<_> =
+    // Session zero lies outside the container. Session leaders are sorted first.
+    let mut candidates: Vec<_> =
         tree.iter().filter(|(_, node)| node.session != 0 && node.has_parent_in(tree)).collect();
-    nodes.sort_by_key(|(id, node)| node.session != **id);
+    candidates.sort_by_key(|(id, node)| node.session != **id);
 
-    // A session passes only to children and siblings, from its leader or else its first member.
+    // A process can only inherit its session: from its parent, or from a sibling that forks it with
+    // `CLONE_PARENT`. That sibling is the session's founder, which is its leader or, if that has
+    // exited, its first member. `founders` is indexed by session ID.
     let mut founders = tree.clone();
     let mut children = BTreeMap::<Id, Vec<Id>>::new();
-    for (&id, node) in nodes {
+    for (&id, node) in candidates {
         if node.inherits_session(tree)
             || founders.entry(node.session).or_insert(node).has_place_of(node)
         {
@@ -105,15 +108,16 @@ pub(crate) fn creation_order(tree: &Tree<'_>) -> Vec<Id> {
         }
     }
 
+    // Walk down from init. A process that reuses an ID is left out with its descendants.
     let mut order = Vec::new();
-    let mut taken = BTreeSet::new();
-    let mut next = vec![INIT];
-    while let Some(id) = next.pop() {
+    let mut used_ids = BTreeSet::new();
+    let mut stack = vec![INIT];
+    while let Some(id) = stack.pop() {
         if let Some(node) = tree.get(&id)
-            && node.threads.iter().chain([&id]).all(|id| taken.insert(*id))
+            && node.threads.iter().chain([&id]).all(|id| used_ids.insert(*id))
         {
             order.push(id);
-            next.extend(children.remove(&id).into_iter().flatten().rev());
+            stack.extend(children.remove(&id).into_iter().flatten().rev());
         }
     }
     order
@@ -141,11 +145,14 @@ pub(crate) fn plan_exits(have: &Tree<'_>, want: &Tree<'_>) -> Vec<(Id, Id)> {
     exits
 }
 
-/// Creates a process that has the memory of [`Origin::template`], and no descriptors.
+/// Creates a process that has the memory of [`Origin::template`], and no descriptors. It becomes
+/// the script's current thread.
 pub(crate) fn fork(id: Id, node: &Node, origin: Origin, script: &mut Script) {
     match origin {
         Origin::Parent => spawn_child(id, node.parent_thread, script),
         Origin::FormerLeader => {
+            // The session's leader has exited. A stand-in with its ID starts the session, creates
+            // the process as its own sibling, and exits.
             spawn_child(node.session, node.parent_thread, script);
             call!(script, setsid());
             spawn(id, libc::CLONE_PARENT, 0, script);
@@ -165,7 +172,8 @@ pub(crate) fn fork(id: Id, node: &Node, origin: Origin, script: &mut Script) {
     }
 }
 
-/// Puts each process into its group. A short-lived leader stands in for one that has exited.
+/// Puts each process into its process group. `groups` maps processes to group IDs. A short-lived
+/// leader stands in for one that has exited.
 pub(crate) fn join_groups(groups: &BTreeMap<Id, Id>, script: &mut Script) {
     let mut by_group = BTreeMap::<Id, Vec<Id>>::new();
     for (&id, &group) in groups {
@@ -178,6 +186,7 @@ pub(crate) fn join_groups(groups: &BTreeMap<Id, Id>, script: &mut Script) {
             spawn_child(group, members[0], script);
         }
 
+        // The leader goes first, which creates the group.
         for &id in [&group].into_iter().chain(&members) {
             script.switch_to(id);
             call!(script, setpgid(0, group));

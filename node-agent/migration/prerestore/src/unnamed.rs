@@ -49,6 +49,8 @@ pub(crate) fn check(file: &UnnamedFile, spec: &SourceSpec) -> Result<()> {
 }
 
 impl SmallFile {
+    /// Reads a small file's content and metadata. Fails if it is too large or has extended
+    /// attributes.
     pub(crate) fn read(original: &UnnamedFile, spec: &SourceSpec) -> Result<Self> {
         check(original, spec)?;
         let file = original.open()?;
@@ -61,7 +63,8 @@ impl SmallFile {
         let mut extents = Vec::new();
         let mut total_bytes = 0;
         for_each_extent(&file, 0..metadata.len(), |extent| {
-            // Not every file system reports holes.
+            // `check` has counted only allocated blocks, but some file systems report holes as
+            // data.
             total_bytes += extent.end - extent.start;
             if total_bytes > BYTES_MAX {
                 return Err(io::ErrorKind::FileTooLarge.into());
@@ -78,6 +81,8 @@ impl SmallFile {
         let mut directory = None;
         if let Some(path) = &original.directory {
             let root = Root::of(spec.container.init)?;
+            // The copy creates the file under its old name and deletes it again. If another file
+            // has taken that name, it needs a different one.
             if root.metadata(&original.path()).is_ok() {
                 name = CString::new(format!(".dray-deleted-{}", metadata.ino()))
                     .map_err(io::Error::from)?;
@@ -104,6 +109,7 @@ impl SmallFile {
     pub(crate) fn create(&self, fd: i32, is_linkable: bool, script: &mut Script) -> Result<()> {
         if let Some((directory, times)) = &self.directory {
             require(!self.name.as_bytes().contains(&b'/'), Error::Invalid("file name"))?;
+            // `fd` holds the directory until the file replaces it below.
             directory.open(libc::O_DIRECTORY, SCRATCH_FD, script)?;
             script.keep_scratch_as(fd);
 
@@ -114,6 +120,7 @@ impl SmallFile {
                 let flags = libc::O_CREAT | libc::O_EXCL | libc::O_RDWR;
                 call!(script, openat(fd, &*self.name, flags, 0o600)).returning(SCRATCH_FD);
                 call!(script, unlinkat(fd, &*self.name, 0));
+                // Creating and deleting the file has changed the directory's times.
                 set_times(fd, *times, script);
             }
         } else {

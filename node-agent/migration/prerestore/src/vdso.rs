@@ -70,15 +70,17 @@ pub(crate) fn ensure_unmodified(process: &Process, image: &[u8]) -> Result<()> {
 }
 
 impl Proxy {
-    /// Fails if a thread would resume in the middle of a function. `positions` are where they
-    /// stand.
+    /// Reads what the process takes for its vDSO: the real one, or an earlier migration's proxy.
+    /// Fails if a thread or a signal handler would resume inside it. `instruction_pointers` are
+    /// those of all threads.
     pub(crate) fn read(
         pid: i32,
         listing: &Listing,
-        mut positions: impl Iterator<Item = u64>,
+        mut instruction_pointers: impl Iterator<Item = u64>,
     ) -> Result<Self> {
         let leader = KernelThread::get(pid)?;
         let real = leader.vdso()?;
+        // The auxiliary vector has the address at which the process has found its vDSO.
         let entries = auxiliary_vector(&leader.read()?.follow("mm", "mm_struct")?)?;
         let [_, address] = *entries
             .iter()
@@ -87,12 +89,15 @@ impl Proxy {
 
         let exists = address != real.start;
 
-        // CRIU adds a proxy for each new kernel, so several may lead up to the real vDSO.
+        // CRIU adds a proxy for each new kernel, so several may lead up to the real vDSO. Follow
+        // the jumps of `clock_gettime` through them.
         let mut chain = Vec::new();
         let mut next = address;
         while !real.contains(&next) {
-            let mapping =
-                listing.early.iter().find(|one| (one.span.start..one.span.end).contains(&next));
+            let mapping = listing
+                .early
+                .iter()
+                .find(|mapping| (mapping.span.start..mapping.span.end).contains(&next));
             let Span { start, end } = mapping.ok_or(Unsupported::Vdso)?.span;
             require(
                 end - start <= IMAGE_BYTES_MAX && chain.len() < PROXIES_MAX,
@@ -108,8 +113,8 @@ impl Proxy {
         }
         chain.push(real);
 
-        let is_inside =
-            positions.any(|position| chain.iter().any(|range| range.contains(&position)));
+        let is_inside = instruction_pointers
+            .any(|position| chain.iter().any(|range| range.contains(&position)));
         require(
             chain[0].start == address && !is_inside && handler_returns(&[pid])?.is_empty(),
             Unsupported::Vdso,

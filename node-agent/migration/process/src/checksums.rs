@@ -175,6 +175,7 @@ pub fn for_each_extent(
     let end = range.end.min(file.metadata()?.len());
     while at < end {
         let start = match seek(file, SeekFrom::Data(at)) {
+            // The rest of the file is a hole.
             Err(Errno::NXIO) => break,
             start => start?,
         };
@@ -190,7 +191,7 @@ pub fn for_each_extent(
 }
 
 /// Describes how a checksummed file or process memory differs between a migration's source and
-/// target, as a phrase to follow its name.
+/// target, as a phrase to follow its name. Returns `None` if they are the same.
 fn difference(source: Option<&ItemChecksums>, target: Option<&ItemChecksums>) -> Option<String> {
     let (source, target) = match (source, target) {
         (Some(source), Some(target)) => (source, target),
@@ -205,17 +206,17 @@ fn difference(source: Option<&ItemChecksums>, target: Option<&ItemChecksums>) ->
         ));
     }
 
-    let all = source.regions.keys().chain(target.regions.keys());
+    let regions = source.regions.keys().chain(target.regions.keys());
     let different: BTreeSet<_> =
-        all.filter(|at| source.regions.get(at) != target.regions.get(at)).collect();
-    let first = different.first()?.saturating_mul(REGION_BYTES);
+        regions.filter(|region| source.regions.get(region) != target.regions.get(region)).collect();
+    let first_offset = different.first()?.saturating_mul(REGION_BYTES);
 
-    let others = if different.len() > 1 {
+    let more = if different.len() > 1 {
         format!(" and in {} more", different.len() - 1)
     } else {
         String::new()
     };
-    Some(format!("differs in the MiB at {first:#x}{others}"))
+    Some(format!("differs in the MiB at {first_offset:#x}{more}"))
 }
 
 #[cfg(test)]

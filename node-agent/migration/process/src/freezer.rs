@@ -100,7 +100,10 @@ impl Freezer {
         let started = Instant::now();
         let mut last_request: Option<Instant> = None;
         loop {
+            // The request is repeated, because the v1 freezer can get stuck if a process forks.
             if last_request.is_none_or(|at| at.elapsed() > FREEZE_RETRY_INTERVAL) {
+                // A thread in execve(2) waits for its siblings to exit, which they can't while
+                // frozen. A brief thaw breaks that deadlock.
                 if self.interface == Interface::V1 && started.elapsed() > BRIEF_THAW_AFTER {
                     self.set(false)?;
                     thread::sleep(BRIEF_THAW_DURATION);

@@ -132,7 +132,8 @@ impl KernelThread {
         pid: i32,
         inspect: impl Fn(Self) -> io::Result<Option<T>>,
     ) -> io::Result<Vec<(i32, T)>> {
-        // Listing all threads at once is much faster than finding each by its ID.
+        // Usually nothing is found, which one listing of all threads shows quickly. That listing
+        // lacks their IDs, so otherwise each thread is looked up by its ID, which is much slower.
         let mut selected = Vec::new();
         if Self::all_of(pid)?.into_iter().all(|thread| matches!(inspect(thread), Ok(None))) {
             return Ok(selected);

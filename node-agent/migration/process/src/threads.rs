@@ -55,20 +55,23 @@ pub fn map_in_parallel<T: Send, R: Send>(
     let items = items.into_iter();
     let threads = items.len().min(cpus);
     let pending = Mutex::new(items.enumerate());
-    let next = || pending.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let drain = || std::iter::from_fn(next).map(|(at, item)| (at, work(item))).collect::<Vec<_>>();
+    let take_next = || pending.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let work_until_empty = || {
+        std::iter::from_fn(take_next).map(|(index, item)| (index, work(item))).collect::<Vec<_>>()
+    };
 
     let mut results = thread::scope(|scope| {
         // A thread that can't be spawned only makes the work slower.
-        let helpers: Vec<_> =
-            (1..threads).flat_map(|_| thread::Builder::new().spawn_scoped(scope, drain)).collect();
-        let mut results = drain();
+        let helpers: Vec<_> = (1..threads)
+            .flat_map(|_| thread::Builder::new().spawn_scoped(scope, work_until_empty))
+            .collect();
+        let mut results = work_until_empty();
         for helper in helpers {
             results.extend(helper.join().unwrap_or_else(|panic| resume_unwind(panic)));
         }
         results
     });
-    results.sort_unstable_by_key(|(at, _)| *at);
+    results.sort_unstable_by_key(|(index, _)| *index);
 
     results.into_iter().map(|(_, result)| result).collect()
 }

@@ -75,6 +75,9 @@ impl ContainerDump {
         Ok(())
     }
 
+    /// Lets CRIU dump the frozen container, and adds what CRIU would lose to its images. `excluded`
+    /// is the memory that CRIU must leave out. Returns with the container frozen and CRIU waiting
+    /// at its `post-dump` hook, so that the caller can still kill or release the container.
     pub(super) fn dump(&mut self, excluded: &ExcludedMemory) -> Result<DumpReport, DumpError> {
         if self.exec_lock.is_none() {
             return Err(HookRefusal::because(
@@ -82,39 +85,41 @@ impl ContainerDump {
             )
             .into());
         }
+        // Refuse threads that could run their own code while CRIU suspends their seccomp filters.
         escaped::check(&self.spec.freezer)?;
 
-        // These run while CRIU seizes the threads.
+        // These jobs run in the background while CRIU seizes the threads.
         let inspection = EarlyInspection::start(&self.spec);
         let spec = self.spec.clone();
         let manifest = BackgroundJob::spawn(move || begin_manifest(&spec));
         let pids = self.spec.freezer.pids().map_err(refused)?;
-        let handlers = BackgroundJob::spawn(move || vdso::handler_returns(&pids));
+        let handler_search = BackgroundJob::spawn(move || vdso::handler_returns(&pids));
         self.run_until(&CriuEvent::QueryExtFiles)?;
 
         // The threads are stopped, and CRIU hasn't changed their registers yet.
         self.recheck()?;
-        let handler_returns = handlers.join().context("search for signal handlers")?;
+        let handler_returns = handler_search.join().context("search for signal handlers")?;
         waits::repeat_interrupted(self.criu_pid(), &self.spec.freezer)
             .context("preserve interrupted system calls")?;
         let started = Instant::now();
         let snapshot = inspection.finish(&self.spec).map_err(refused)?;
         let mut snapshot_time = started.elapsed();
 
-        let is_excluding = self.exclude(excluded)?;
+        let has_excluded = self.exclude(excluded)?;
         self.run_until(&CriuEvent::PostDump)?;
 
         let started = Instant::now();
         snapshot.finish(&self.spec.images).map_err(refused)?;
         snapshot_time += started.elapsed();
 
-        // CRIU has thawed the cgroup. The threads must stay stopped even if it is killed.
+        // CRIU has thawed the cgroup, and holds the threads by ptrace alone. They must stay stopped
+        // even if CRIU is killed.
         self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(refused)?;
         let mut manifest = manifest.join().map_err(refused)?;
         manifest.handler_returns = handler_returns;
         self.complete_images(manifest)?;
 
-        Ok(DumpReport { snapshot_time, memory_excluded: is_excluding.load(Ordering::Relaxed) })
+        Ok(DumpReport { snapshot_time, memory_excluded: has_excluded.load(Ordering::Relaxed) })
     }
 
     pub(super) fn kill(&mut self) -> Result<(), DumpError> {

@@ -78,11 +78,13 @@ fn environment(spec: &DumpSpec, view: &MountView) -> Result<CriuEnvironment, OsE
     Ok(environment)
 }
 
+/// Builds CRIU's dump request, and writes the config file that it refers to.
 fn request(spec: &DumpSpec, directories: &Directories) -> Result<CriuRequest, OsError> {
     let Directories { images, logs, view } = directories;
     let config = spec.logs.join(CRIU_CONFIG.0);
     fs::write(&config, CRIU_CONFIG.1).path_context("write", &config)?;
 
+    // External resources aren't dumped. The restore supplies its own for each key.
     let mount = |path: &PathBuf| format!("mnt[{}]:{}", path.display(), mount_key(path));
     let mut external: Vec<_> = spec.mounts.iter().map(mount).collect();
     external.extend(shared_pids(spec)?);
@@ -93,6 +95,7 @@ fn request(spec: &DumpSpec, directories: &Directories) -> Result<CriuRequest, Os
         external,
         freeze_cgroup: Some(spec.freezer.dir().display().to_string()),
         tcp_established: Some(true),
+        // CRIU searches these for the paths of watched files.
         irmap_scan_paths: watches::paths(&view.root(), &spec.freezer),
         config_file: Some(config.display().to_string()),
         ..CriuOptions::common(

@@ -16,8 +16,11 @@ use dray_memory::pages::{MemfdKind, ReceivedMemfd};
 use super::memfds::set_attributes;
 use super::{RestoreError, RestoreSpec};
 
-/// Patches the images, which are validated afterwards. Each deleted file is in the root of its
-/// mount under a temporary name, which this removes.
+/// Makes the CRIU images refer to the pre-copied deleted files instead of *ghosts*, which are
+/// CRIU's own copies of such files. The images are validated afterwards.
+///
+/// Each file arrives in the root of its mount under a temporary name. This replaces that name with
+/// one hard link for each use of the file in the images.
 pub(super) fn hand_over(
     spec: &RestoreSpec,
     received: &[ReceivedMemfd],
@@ -27,23 +30,24 @@ pub(super) fn hand_over(
     let ghosts = if has_deleted { ghosts::list(&spec.images)? } else { Vec::new() };
     for ReceivedMemfd { origin, .. } in received {
         let MemfdKind::Deleted { mount } = &origin.kind else { continue };
-        let staged = spec
+        let mount_on_node = spec
             .mounts
             .iter()
-            .find(|other| other.path == *mount)
-            .map_or(&spec.root, |other| &other.source);
+            .find(|candidate| candidate.path == *mount)
+            .map_or(&spec.root, |candidate| &candidate.source);
 
         let name = origin.stand_in();
         let id = [origin.device, origin.inode];
-        let file = staged.join(&name);
+        let file = mount_on_node.join(&name);
 
-        // CRIU makes a ghost for each use of a file whose inode number has more than 32 bits.
-        let same = ghosts.iter().filter(|ghost| ghost.id == id);
-        for (ghost, size) in same.filter_map(|ghost| Some((ghost, ghost.size?))) {
+        // CRIU makes a ghost for each use of a file whose inode number has more than 32 bits. A
+        // ghost without a size is small, and complete in the images.
+        let ghosts_of_file = ghosts.iter().filter(|ghost| ghost.id == id);
+        for (ghost, size) in ghosts_of_file.filter_map(|ghost| Some((ghost, ghost.size?))) {
             complete(&file, ghost, size, spec)
                 .context("set the size, owner and times of a deleted file")?;
             for suffix in ghosts::use_stand_ins(&spec.images, ghost, &mount.join(&name))? {
-                fs::hard_link(&file, staged.join(format!("{name}{suffix}")))
+                fs::hard_link(&file, mount_on_node.join(format!("{name}{suffix}")))
                     .path_context("link", &file)?;
             }
         }

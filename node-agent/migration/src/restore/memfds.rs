@@ -19,10 +19,10 @@ use super::{RestoreError, RestoreSpec};
 pub(super) struct PendingSeals(Vec<(OwnedFd, SealFlags)>);
 
 /// Patches the validated images, and gives the waiting CRIU a descriptor of each memfd that they
-/// use.
+/// use. Returns those descriptors for the restore request, and the seals to add later.
 pub(super) fn hand_over(
     spec: &RestoreSpec,
-    criu: i32,
+    criu_pid: i32,
     memfds: Vec<ReceivedMemfd>,
 ) -> Result<(Vec<InheritFd>, PendingSeals), RestoreError> {
     let in_memory =
@@ -32,18 +32,19 @@ pub(super) fn hand_over(
             (memfd_key(origin.inode, origin.huge_page_bytes() > 0), file)
         })
         .unzip();
-    let mut used = make_external(&spec.images, &keys)?;
+    let mut used_by_images = make_external(&spec.images, &keys)?;
 
     let mut inherited = Vec::new();
     let mut seals = PendingSeals::default();
     for (key, file) in keys.into_iter().zip(files) {
-        let Some(attributes) = used.remove(&key) else { continue };
+        // The task may have closed a memfd after it was pre-copied.
+        let Some(attributes) = used_by_images.remove(&key) else { continue };
         set_attributes(file.as_fd(), attributes, spec)
             .context("set the size and owner of a memfd")?;
 
-        let fd = inject_syscalls(criu, |session| {
+        let fd = inject_syscalls(criu_pid, |session| {
             let fd = session.install_fd(file.as_fd())?;
-            // CRIU's wrapper script may not have called exec yet.
+            // Clear close-on-exec, because CRIU's wrapper script may not have called exec yet.
             let arguments =
                 [fd, libc::F_SETFD, 0, 0, 0, 0].map(|number| number.cast_unsigned().into());
             session.syscall(libc::SYS_fcntl, arguments).map(|_| fd)

@@ -90,8 +90,10 @@ impl<'a> RestoreRun<'a> {
         result: Result<(), CriuSessionError>,
     ) -> Result<RestoredContainer, RestoreError> {
         self.phases.resume = self.lap();
+        // Once the container has been thawed, it no longer depends on CRIU, even if CRIU fails.
         let Some(cause) = result.err().filter(|_| !self.is_released) else {
             return Ok(RestoredContainer {
+                // If CRIU hasn't reported a PID, the shim rejects this invalid one.
                 init: self.init.unwrap_or(-1),
                 phases: self.phases,
                 added_restrictions: self.inputs.added_restrictions,
@@ -100,6 +102,7 @@ impl<'a> RestoreRun<'a> {
 
         self.kill_all();
         kill_orphan(&cause, self.init);
+        // CRIU only knows that it was aborted or killed, so prefer the error that caused that.
         Err(match (self.verify_error, self.joiner.and_then(NamespaceJoiner::failure), cause) {
             (Some(error), ..) => RestoreError::Verify(error),
             (None, Some(failure), CriuSessionError::Exited { .. }) => RestoreError::Join(failure),
@@ -107,9 +110,11 @@ impl<'a> RestoreRun<'a> {
         })
     }
 
+    /// Does Dray's part of one CRIU hook, and calls the caller's `hook`. The time spent is added to
+    /// the phase that it belongs to. An error aborts the restore.
     pub(super) fn handle_notification(&mut self, notification: CriuNotification) -> HookResult {
-        let worked = self.lap();
-        self.phases.restore += worked;
+        let criu_time = self.lap();
+        self.phases.restore += criu_time;
         self.init = notification.pid.or(self.init);
         self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
         self.trace(&notification.event)?;
@@ -122,19 +127,23 @@ impl<'a> RestoreRun<'a> {
                 result
             }
             CriuEvent::PostRestore => self.post_restore(notification),
+            // Freeze the container before CRIU detaches. CRIU ignores an error at this hook, so a
+            // failure has to kill it.
             CriuEvent::PreResume => (self.hook)(notification)
                 .and_then(|()| self.freeze())
                 .inspect_err(|_| self.kill_with_criu()),
             CriuEvent::PostResume => {
                 let result = self.verify().and_then(|()| (self.hook)(notification));
-                let held = self.lap();
-                self.phases.held += held;
+                let held_time = self.lap();
+                self.phases.held += held_time;
                 result.and_then(|()| self.release())
             }
             _ => (self.hook)(notification),
         }
     }
 
+    /// Handles the `post-restore` hook, at which all processes exist but none has run. Restores
+    /// what CRIU doesn't: nested cgroups, seals, state from the source's snapshot, and file locks.
     fn post_restore(&mut self, notification: CriuNotification) -> HookResult {
         self.inputs.cgroups.populate(&self.freezer()?).map_err(|error| refusal(&error))?;
         std::mem::take(&mut self.inputs.seals)
@@ -143,7 +152,8 @@ impl<'a> RestoreRun<'a> {
             .map_err(|error| refusal(&error))?;
         self.load_expected()?;
 
-        // Comes second, because replacing a descriptor releases its locks.
+        // Locks come after `load_expected`, which may replace descriptors. Closing a descriptor
+        // releases its file's locks.
         self.reacquire_locks()?;
         let post_restore_time = self.lap();
         self.phases.restore += post_restore_time;

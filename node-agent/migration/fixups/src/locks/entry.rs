@@ -73,6 +73,7 @@ impl LockEntry {
             "WRITE" => LockAccess::Write,
             _ => return None,
         };
+        // `last` is either a number or `EOF`, which becomes `None`.
         let lock = FileLock { kind, access, start: start.parse().ok()?, last: last.parse().ok() };
         Some(Self { holder: holder.parse().ok()?, file: device_and_inode(file)?, lock })
     }

@@ -12,26 +12,26 @@ pub(super) fn acquire(
     lock: FileLock,
 ) -> Result<(), InjectError> {
     let fd = fd.cast_unsigned().into();
-    let access = match lock.access {
+    let lock_type = match lock.access {
         LockAccess::Read => libc::F_RDLCK,
         LockAccess::Write => libc::F_WRLCK,
     };
-    let mut call = |number, command: i32, argument| {
+    let mut call_on_fd = |number, command: i32, argument| {
         session.syscall(number, [fd, command.cast_unsigned().into(), argument, 0, 0, 0]).map(drop)
     };
 
     match (lock.kind, lock.access) {
         (LockKind::Flock, LockAccess::Read) => {
-            call(libc::SYS_flock, libc::LOCK_SH | libc::LOCK_NB, 0)
+            call_on_fd(libc::SYS_flock, libc::LOCK_SH | libc::LOCK_NB, 0)
         }
         (LockKind::Flock, LockAccess::Write) => {
-            call(libc::SYS_flock, libc::LOCK_EX | libc::LOCK_NB, 0)
+            call_on_fd(libc::SYS_flock, libc::LOCK_EX | libc::LOCK_NB, 0)
         }
         (LockKind::Lease, _) => {
-            call(libc::SYS_fcntl, libc::F_SETLEASE, access.cast_unsigned().into())
+            call_on_fd(libc::SYS_fcntl, libc::F_SETLEASE, lock_type.cast_unsigned().into())
         }
-        (LockKind::Posix, _) => acquire_range(session, fd, libc::F_SETLK, access, lock),
-        (LockKind::OpenFile, _) => acquire_range(session, fd, libc::F_OFD_SETLK, access, lock),
+        (LockKind::Posix, _) => acquire_range(session, fd, libc::F_SETLK, lock_type, lock),
+        (LockKind::OpenFile, _) => acquire_range(session, fd, libc::F_OFD_SETLK, lock_type, lock),
     }
 }
 

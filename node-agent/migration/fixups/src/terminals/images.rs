@@ -54,9 +54,11 @@ pub(super) fn complete(images: &Path, terminals: &mut [Terminal]) -> Result<(), 
     })
 }
 
+/// Gives each terminal descriptor that has no path the path `/dev/tty`. CRIU stores a terminal's
+/// path in a separate regular-file entry, and omits that for an external terminal.
 fn add_paths(files: &mut Vec<FileEntry<'_>>) -> Result<(), MalformedMessage> {
-    let mut id = last_id(files)?;
-    let mut paths = Vec::new();
+    let mut last_used_id = last_id(files)?;
+    let mut path_entries = Vec::new();
     for file in files.iter_mut() {
         if file.kind()? != file_kind::TERMINAL {
             continue;
@@ -66,17 +68,21 @@ fn add_paths(files: &mut Vec<FileEntry<'_>>) -> Result<(), MalformedMessage> {
             continue;
         }
 
-        id += 1;
-        let path = regular_file(id, "/dev/tty".as_ref(), terminal.flags()?, terminal.owner()?);
-        paths.push(regular_entry(id, path));
-        terminal.set_regular_id(Some(id));
+        last_used_id += 1;
+        let path =
+            regular_file(last_used_id, "/dev/tty".as_ref(), terminal.flags()?, terminal.owner()?);
+        path_entries.push(regular_entry(last_used_id, path));
+        terminal.set_regular_id(Some(last_used_id));
         file.set_terminal(terminal);
     }
 
-    files.extend(paths);
+    files.extend(path_entries);
     Ok(())
 }
 
+/// Writes a terminal's session and foreground process group into its entries in `tty-info.img`. If
+/// the foreground job has exited, the session leader's group takes its place there, and the group
+/// that CRIU recorded, if any, is saved in `terminal`.
 fn add_session(
     entries: &mut [TerminalInfo<'_>],
     terminal: &mut Terminal,
@@ -86,14 +92,15 @@ fn add_session(
     let foreground = session.foreground.map_or(leader, i32::cast_unsigned);
 
     for entry in entries {
-        let recorded = entry.foreground_group()?;
-        let is_complete = entry.session()? == leader && recorded == foreground;
+        let recorded_foreground = entry.foreground_group()?;
+        let is_complete = entry.session()? == leader && recorded_foreground == foreground;
+        // CRIU's ID is twice the terminal's index, plus one for the master.
         if entry.id()? / 2 != terminal.number || is_complete {
             continue;
         }
 
-        if session.foreground.is_none() && recorded != 0 {
-            session.foreground = Some(recorded.cast_signed());
+        if session.foreground.is_none() && recorded_foreground != 0 {
+            session.foreground = Some(recorded_foreground.cast_signed());
         }
         entry.set_session(leader);
         entry.set_foreground_group(foreground);

@@ -57,6 +57,7 @@ pub(super) fn terminals(processes: &[ProcessTerminals]) -> Vec<Terminal> {
 /// Returns the uses of terminals that block a migration.
 pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> {
     let mut blockers = Vec::new();
+    // CRIU finds a controlling terminal only through a process that has it open.
     for process in processes {
         let lacks_opener = |number| opener(number, processes).is_none();
         if process.is_leader && process.terminal.is_some_and(lacks_opener) {
@@ -64,9 +65,11 @@ pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> 
         }
     }
 
-    let living: BTreeSet<u32> =
+    // A terminal whose master is outside the container must control a session. One that has been
+    // hung up, and so has no window size, is exempt.
+    let not_hung_up: BTreeSet<u32> =
         descriptors(processes).filter_map(|(_, open)| open.size.and(open.number)).collect();
-    for number in living {
+    for number in not_hung_up {
         if holder(number, TerminalDevice::Master, processes).is_none()
             && session(number, processes).is_none()
             && let Some(process) = holder(number, TerminalDevice::Slave, processes)
@@ -75,14 +78,16 @@ pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> 
         }
     }
 
-    let aliases: Vec<_> =
+    // A restore reopens `/dev/tty`, which must still lead to the same terminal.
+    let dev_tty_fds: Vec<_> =
         descriptors(processes).filter(|(_, open)| open.device == TerminalDevice::Alias).collect();
-    let former =
-        aliases.iter().find(|(of, open)| open.number.is_none() || open.number != of.terminal);
-    if let Some((process, _)) = former {
+    let stale_dev_tty = dev_tty_fds
+        .iter()
+        .find(|(process, open)| open.number.is_none() || open.number != process.terminal);
+    if let Some((process, _)) = stale_dev_tty {
         blockers.push((process.name.clone(), TerminalBlocker::Former));
     }
-    if let Some((process, _)) = aliases.get(DEV_TTY_FDS_MAX) {
+    if let Some((process, _)) = dev_tty_fds.get(DEV_TTY_FDS_MAX) {
         blockers.push((process.name.clone(), TerminalBlocker::TooMany));
     }
 

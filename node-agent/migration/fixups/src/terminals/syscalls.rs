@@ -67,6 +67,8 @@ pub(super) fn inject_ioctl(
             call(session, libc::SYS_ioctl, [word(fd), libc::TIOCNOTTY, 0])
         }
         TerminalIoctl::SetForeground(group) => {
+            // If the group is unknown, or the kernel rejects it because its processes have exited,
+            // use an empty group instead.
             match group.map(|group| set_foreground(session, fd, group)) {
                 Some(Ok(done)) => Ok(done),
                 Some(Err(_)) | None => set_empty_foreground(session, fd, group),

@@ -78,6 +78,8 @@ impl TerminalSetup {
         opens || !self.to_create.is_empty() || self.leaders.contains_key(&process)
     }
 
+    /// Handles a syscall that a restored process is entering, as the module's comment describes.
+    /// `process` is its PID in the container.
     pub(crate) fn on_syscall(
         &mut self,
         process: i32,
@@ -93,6 +95,8 @@ impl TerminalSetup {
                 self.assign_terminal(process, call)
             }
             libc::SYS_openat if call.opens_ptmx() => self.offer(process, call),
+            // CRIU unlocks the terminal that it keeps, so our copy of that master is no longer
+            // needed.
             libc::SYS_ioctl if call.registers.rsi == libc::TIOCSPTLCK => {
                 if let Some(number) = self.offered.remove(&process) {
                     self.masters.remove(&number);

@@ -53,12 +53,16 @@ pub(super) fn search(memory: &File, stack: Range<u64>) -> io::Result<Vec<SignalF
     Ok(contexts.filter_map(|(context, address)| parse(context, address, start)).collect())
 }
 
+/// Returns the signal frame whose `struct ucontext` is `context`, or `None` if these words don't
+/// look like a frame in use. `address` is where they are in the process, and `stack_pointer` is
+/// where the searched stack begins.
 fn parse(
     context: &[[u8; 8]; CONTEXT_WORDS],
     address: u64,
     stack_pointer: u64,
 ) -> Option<SignalFrame> {
     let word = |index: usize| u64::from_ne_bytes(context[index]);
+    // A real frame has the 64-bit code segment, and points to the FPU state just above it.
     if word(SEGMENTS) & 0xffff != CODE_SEGMENT
         || word(FPU_STATE).checked_sub(address)? > FPU_STATE_DISTANCE_MAX
     {

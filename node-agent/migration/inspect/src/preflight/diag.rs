@@ -125,6 +125,7 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     let mut closed = Vec::new();
     for socket in diag.tcp(states, ExtensionFlags::INFO)? {
         match socket.state {
+            // For a listener, `unread` is the length of its accept queue.
             TCP_LISTEN if socket.unread > 0 => found.waiting.push(AcceptQueue {
                 address: socket.local,
                 connections: socket.unread,
@@ -133,6 +134,7 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
             TCP_LISTEN => {}
             // A client that hasn't responded for a second is gone or will retry.
             TCP_SYN_RECV => found.half_open += u32::from(socket.retransmissions == 0),
+            // Inode 0 means that the socket's process has already closed it.
             _closing if socket.inode == 0 => closed.push(socket),
             _closing => {}
         }
@@ -233,6 +235,7 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
+/// Converts the kernel's description of a Unix socket.
 fn unix_socket(response: &UnixResponse) -> UnixSocket {
     let mut socket = UnixSocket::default();
     for attribute in &response.nlas {
@@ -250,10 +253,12 @@ fn unix_socket(response: &UnixResponse) -> UnixSocket {
         }
     }
 
-    // A datagram socket isn't shut down when its peer closes, and it is never in an accept queue.
+    // The kernel reports peer 0 both for a closed peer and for a connection that awaits accept(2).
+    // A stream whose peer has closed is shut down in both directions. A datagram socket isn't, but
+    // it is never in an accept queue either.
     let is_closed =
         response.shutdown_state() == Some(SHUT_BOTH) || response.header.kind == SOCK_DGRAM;
-    // A closed peer has no inode. CRIU can restore a socket in that state (every JVM has one).
+    // CRIU can restore a socket whose peer is closed (every JVM has one), so report no peer.
     if is_closed && socket.peer == Some(0) {
         socket.peer = None;
     }

@@ -33,22 +33,35 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
         blockers.push(Blocker::Process { process: facts.init.name.clone(), condition });
     }
 
-    let members: BTreeSet<i32> = facts.processes.iter().map(|process| process.pid).collect();
-    let inside: BTreeSet<u64> = facts.mounts.iter().map(|mount| mount.id).collect();
-    let open: BTreeSet<u64> = sockets(&facts.processes).map(|(_, fd)| fd.file.1).collect();
+    let container_pids: BTreeSet<i32> = facts.processes.iter().map(|process| process.pid).collect();
+    let container_mount_ids: BTreeSet<u64> = facts.mounts.iter().map(|mount| mount.id).collect();
+    let open_socket_inodes: BTreeSet<u64> =
+        sockets(&facts.processes).map(|(_, fd)| fd.file.1).collect();
 
-    for one in &facts.processes {
-        blockers.extend(process(one, &facts.init, &members));
-        blockers.extend(conditions::conditions(one, facts));
-        blockers.extend(one.descriptors.iter().filter_map(|fd| descriptor(one, fd, &inside)));
-        blockers.extend(one.mappings.iter().filter_map(|mapping| mapped(one, mapping)));
+    for process_facts in &facts.processes {
+        blockers.extend(process(process_facts, &facts.init, &container_pids));
+        blockers.extend(conditions::conditions(process_facts, facts));
+        blockers.extend(
+            process_facts
+                .descriptors
+                .iter()
+                .filter_map(|fd| descriptor_blocker(process_facts, fd, &container_mount_ids)),
+        );
+        blockers.extend(
+            process_facts
+                .mappings
+                .iter()
+                .filter_map(|mapping| mapping_blocker(process_facts, mapping)),
+        );
     }
 
     blockers.extend(
-        sockets(&facts.processes).filter_map(|(of, fd)| outside_peer(of, fd, facts, &open)),
+        sockets(&facts.processes)
+            .filter_map(|(owner, fd)| outside_peer(owner, fd, facts, &open_socket_inodes)),
     );
-    blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| not_accepted(of, fd, facts)));
-    blockers.extend(locked(facts, &members));
+    blockers
+        .extend(sockets(&facts.processes).filter_map(|(owner, fd)| not_accepted(owner, fd, facts)));
+    blockers.extend(locked(facts, &container_pids));
     blockers.extend(facts.over_limit.clone());
     blockers.extend(facts.cgroup_setting.clone().map(|file| Blocker::Cgroup { file }));
 
@@ -94,15 +107,23 @@ fn mounts(mounted: &[Mount], provided: &[PathBuf]) -> Vec<Blocker> {
     mounted.iter().filter(foreign).map(blocker).collect()
 }
 
-fn process(process: &ProcessFacts, init: &ProcessFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
+/// Returns a process's blockers that concern its relation to the container: a tracer outside it,
+/// having been started by `exec`, and namespaces other than init's. Takes host PIDs.
+fn process(
+    process: &ProcessFacts,
+    init: &ProcessFacts,
+    container_pids: &BTreeSet<i32>,
+) -> Vec<Blocker> {
     let name = || process.name.clone();
     let mut blockers = Vec::new();
-    if process.tracer != 0 && !members.contains(&process.tracer) {
+    // A tracer of 0 means that the process isn't traced.
+    if process.tracer != 0 && !container_pids.contains(&process.tracer) {
         blockers.push(Blocker::Traced { process: name(), by: process.tracer });
     }
 
     // The init process's parent is always outside the container.
-    let born_inside = process.pid == init.pid || members.contains(&process.parent);
+    let born_inside = process.pid == init.pid || container_pids.contains(&process.parent);
+    // Session 0 means that the session was created outside the container.
     if !born_inside || process.session == 0 {
         blockers.push(Blocker::Entered { process: name() });
     }
@@ -112,25 +133,34 @@ fn process(process: &ProcessFacts, init: &ProcessFacts, members: &BTreeSet<i32>)
         return blockers;
     }
 
-    let other = |kind: &&String| process.namespaces.get(*kind) != init.namespaces.get(*kind);
-    let own = init.namespaces.keys().filter(other);
-    blockers.extend(own.map(|kind| Blocker::Namespace { process: name(), kind: kind.clone() }));
+    let differs_from_init =
+        |kind: &&String| process.namespaces.get(*kind) != init.namespaces.get(*kind);
+    let separate_namespaces = init.namespaces.keys().filter(differs_from_init);
+    blockers.extend(
+        separate_namespaces.map(|kind| Blocker::Namespace { process: name(), kind: kind.clone() }),
+    );
 
     blockers
 }
 
-fn descriptor(process: &ProcessFacts, fd: &Descriptor, inside: &BTreeSet<u64>) -> Option<Blocker> {
+/// Returns why an open descriptor blocks a migration, if it does.
+fn descriptor_blocker(
+    process: &ProcessFacts,
+    fd: &Descriptor,
+    container_mount_ids: &BTreeSet<u64>,
+) -> Option<Blocker> {
     let name = || process.name.clone();
     if let Some(object) = unsupported(fd) {
         return Some(Blocker::Descriptor { process: name(), fd: fd.fd, object });
     }
 
-    // A memfd is on a kernel-internal mount.
+    // The remaining checks are for files in the container's mounts. Pipes and sockets have no path,
+    // and a memfd is on a kernel-internal mount.
     if !fd.link.starts_with('/') || fd.link.starts_with("/memfd:") {
         return None;
     }
 
-    if !inside.contains(&fd.mount) {
+    if !container_mount_ids.contains(&fd.mount) {
         return Some(Blocker::OutsideFile {
             process: name(),
             fd: fd.fd,
@@ -145,6 +175,8 @@ fn descriptor(process: &ProcessFacts, fd: &Descriptor, inside: &BTreeSet<u64>) -
         });
     }
 
+    // Only a deleted file in a volume or a host path has a size limit, because it can't be
+    // pre-copied.
     deleted(process, &fd.link, fd.deleted_bytes.filter(|_| fd.storage == Storage::Other))
 }
 
@@ -256,12 +288,15 @@ pub(super) struct UnlinkedBytes {
 pub(super) fn unlinked_bytes(processes: &[ProcessFacts]) -> UnlinkedBytes {
     let open = processes.iter().flat_map(|process| &process.descriptors);
     let mapped = processes.iter().flat_map(|process| &process.mappings);
+    // Key each file by its name, inode and storage, so that one that is open or mapped several
+    // times counts once.
     let open = open.map(|fd| ((&fd.link, fd.file.1, fd.storage), fd.deleted_bytes));
     let files = open.chain(mapped.map(|m| ((&m.link, m.inode, m.storage), m.deleted_bytes)));
     let sizes: BTreeMap<_, _> = files.filter_map(|(file, bytes)| Some((file, bytes?))).collect();
     let mut sum = UnlinkedBytes::default();
 
     for ((link, _, storage), bytes) in sizes {
+        // Large files are pre-copied. Small ones go into CRIU's images as ghost files.
         let is_large = bytes >= PRECOPIED_FILE_BYTES_MIN;
         *match storage {
             Storage::HugePages => &mut sum.huge_pages,
@@ -281,8 +316,10 @@ pub(super) fn private_huge_bytes(process: &ProcessFacts) -> u64 {
     process.huge_bytes.saturating_sub(shared.filter_map(|mapping| mapping.deleted_bytes).sum())
 }
 
-fn mapped(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {
+/// Returns why a mapping of a deleted file, kernel object or device blocks a migration, if it does.
+fn mapping_blocker(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {
     let refused = |object| Some(Blocker::Mapped { process: process.name.clone(), object });
+    // Shared memory only looks like a deleted file.
     if is_shared_memory(&mapping.link) {
         return None;
     }
@@ -302,6 +339,7 @@ fn mapped(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {
     }
 
     match mapping.device {
+        // Major number 1 is that of the memory devices, such as `/dev/zero`.
         Some(device) if device.major != 1 => {
             refused(UnsupportedObject::Device { path: mapping.link.clone() })
         }

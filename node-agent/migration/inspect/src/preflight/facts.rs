@@ -152,7 +152,7 @@ pub(super) fn process(
     sockets: SocketAccess<'_>,
     budget: &mut MemoryBudget,
 ) -> io::Result<ProcessFacts> {
-    let base = PathBuf::from(format!("/proc/{pid}"));
+    let proc_path = PathBuf::from(format!("/proc/{pid}"));
     let dir = ProcDir::of(pid)?;
     let status = dir.read("status")?;
     let fields = Fields::of(&status);
@@ -164,17 +164,18 @@ pub(super) fn process(
         name: name_in(&fields, pid),
         parent: number("PPid"),
         session: number("NSsid"),
+        // `TracerPid` names a thread, or is 0 without a tracer.
         tracer: Some(number("TracerPid")).filter(|thread| *thread != 0).map_or(0, process_of),
         has_many_signals: has_many_signals(pid, &fields),
         open_files_max: open_files_max(&dir),
-        bits32: is_32_bit(&base),
+        bits32: is_32_bit(&proc_path),
         threads: fields.innermost("Threads").into(),
         mapping_count: maps.lines().count() as u64,
         memory: MemoryUsage::default(),
         huge_bytes: kibibytes(&status, "HugetlbPages:"),
-        namespaces: namespaces(&base)?,
-        descriptors: descriptors(pid, &base, sockets, budget)?,
-        mappings: mappings(&maps, &base, budget)?,
+        namespaces: namespaces(&proc_path)?,
+        descriptors: descriptors(pid, &proc_path, sockets, budget)?,
+        mappings: mappings(&maps, &proc_path, budget)?,
     })
 }
 

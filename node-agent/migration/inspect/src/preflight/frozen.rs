@@ -20,12 +20,13 @@ use super::{check_memory_limit, facts, zombies};
 /// Fails if the container's processes can't be listed.
 pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, FreezerError> {
     let pids = freezer.pids()?;
-    let has_entered = |pid: &&i32| {
+    // Apart from init, only a process started by `exec` has a parent outside the container.
+    let is_exec_process = |pid: &&i32| {
         **pid != init
             && Stat::from_file(format!("/proc/{pid}/stat"))
                 .is_ok_and(|stat| !pids.contains(&stat.ppid))
     };
-    if let Some(pid) = pids.iter().find(has_entered) {
+    if let Some(pid) = pids.iter().find(is_exec_process) {
         return Ok(Some(Blocker::Entered { process: facts::name(*pid) }));
     }
     if let Some(blocker) = inspect_seized(init, freezer)? {

@@ -48,24 +48,25 @@ fn wait_for_requests(pid: i32, deadline: Instant) -> io::Result<Option<ProcessCo
     Ok(None)
 }
 
-/// Inspects a running process. A read fails if the process frees a struct meanwhile, which is no
-/// blocker. All but the TCP keys are checked again during the freeze.
+/// Returns the blockers of a running process that only the kernel's own structs show. Reading one
+/// fails if the process frees it meanwhile, which counts as no blocker. All but the TCP keys are
+/// checked again during the freeze.
 pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
-    let Ok(Some(leader)) = KernelThread::find(process.pid) else { return Vec::new() };
+    let Ok(Some(main_thread)) = KernelThread::find(process.pid) else { return Vec::new() };
 
     let mut conditions = Vec::new();
-    if matches!(leader.aio_requests(), Ok(AioRequests::Polls)) {
+    if matches!(main_thread.aio_requests(), Ok(AioRequests::Polls)) {
         conditions.push(ProcessCondition::AioPoll);
     }
 
     for descriptor in &process.descriptors {
         let is_unix = descriptor.socket.is_some_and(|socket| socket.family == libc::AF_UNIX);
-        if is_unix && leader.has_empty_datagram(descriptor.fd).unwrap_or(false) {
+        if is_unix && main_thread.has_empty_datagram(descriptor.fd).unwrap_or(false) {
             conditions.push(ProcessCondition::EmptyDatagram(descriptor.fd));
         }
 
         if descriptor.link.starts_with("socket:")
-            && leader.has_tcp_keys(descriptor.fd).unwrap_or(false)
+            && main_thread.has_tcp_keys(descriptor.fd).unwrap_or(false)
         {
             conditions.push(ProcessCondition::TcpKeys(descriptor.fd));
         }
@@ -75,7 +76,7 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
         }
 
         if is_irreplaceable(descriptor, process)
-            && leader.is_linkable(descriptor.fd).unwrap_or(false)
+            && main_thread.is_linkable(descriptor.fd).unwrap_or(false)
         {
             conditions.push(ProcessCondition::LinkableFile(descriptor.fd));
         }

@@ -87,8 +87,11 @@ fn reserve_bytes(duplicated_bytes: u64, limit: u64) -> u64 {
     duplicated_bytes.min(limit / 10)
 }
 
-/// One young child that causes all of the excess is probably writing a snapshot, and will exit.
-/// Several children are probably a pool of workers, and will stay.
+/// Returns a blocker if the restored `processes` would need more than `limit` bytes. `charged` is
+/// what the container's cgroup uses now.
+///
+/// One young child that causes all of the excess is probably writing a snapshot, and will exit, so
+/// the blocker may pass. Several children are probably a pool of workers, and will stay.
 fn evaluate(
     processes: &[RestoredProcess],
     charged: ChargedMemory,
@@ -97,6 +100,7 @@ fn evaluate(
 ) -> Option<Blocker> {
     let private_bytes: u64 = processes.iter().map(|process| process.bytes).sum();
     let anonymous_bytes: u64 = processes.iter().map(|process| process.anonymous_bytes).sum();
+    // A page shared since a fork counts in each process, but only once in the cgroup.
     let duplicated_bytes = anonymous_bytes.saturating_sub(charged.anonymous_bytes);
 
     let needed = private_bytes + charged.shared_bytes + reserve_bytes(duplicated_bytes, limit);
@@ -104,10 +108,13 @@ fn evaluate(
         return None;
     }
 
-    let large: Vec<_> =
+    // Find the children whose exit alone would end the excess, and whose parent is that large too,
+    // as after a fork.
+    let large_enough: Vec<_> =
         processes.iter().filter(|process| process.bytes >= needed - limit).collect();
-    let mut children =
-        large.iter().filter(|child| large.iter().any(|parent| parent.pid == child.parent));
+    let mut children = large_enough
+        .iter()
+        .filter(|child| large_enough.iter().any(|parent| parent.pid == child.parent));
     let may_pass =
         children.next().is_some_and(|child| is_young(child.pid)) && children.next().is_none();
 

@@ -64,22 +64,23 @@ pub fn have_unix_connection<'a>(
     init: i32,
     containers: impl Iterator<Item = &'a Freezer>,
 ) -> Result<bool, PreflightError> {
-    let mut owners = BTreeMap::new();
-    for (number, freezer) in containers.enumerate() {
+    let mut container_by_socket = BTreeMap::new();
+    for (container_index, freezer) in containers.enumerate() {
         for fd in freezer.pids()?.into_iter().flat_map(descriptors) {
             if let Ok(file) = fs::metadata(fd.path())
                 && file.file_type().is_socket()
             {
-                owners.insert(file.ino(), number);
+                container_by_socket.insert(file.ino(), container_index);
             }
         }
     }
 
     let sockets = diag::unix_sockets(init).map_err(|cause| PreflightError::Init { init, cause })?;
     for (inode, socket) in &sockets {
-        let Some(owner) = owners.get(inode) else { continue };
+        let Some(owner) = container_by_socket.get(inode) else { continue };
+        // A listener is also connected to the clients in its accept queue.
         let mut peers = socket.peer.iter().chain(&socket.waiting);
-        if peers.any(|peer| owners.get(peer).is_some_and(|other| other != owner)) {
+        if peers.any(|peer| container_by_socket.get(peer).is_some_and(|other| other != owner)) {
             return Ok(true);
         }
     }

@@ -17,7 +17,8 @@ use super::facts;
 use super::report::Blocker;
 use crate::spec::DumpSpec;
 
-/// Searches a running or frozen container, whose root has the upper directory `upper_dir`.
+/// Returns a blocker if a running or frozen container maps a file of its image that has been
+/// overwritten since. `upper_dir` is the overlayfs upper directory of the container's root.
 ///
 /// # Errors
 /// Fails if the processes or the kernel's structs can't be read.
@@ -25,7 +26,6 @@ pub fn find_overwritten_mapping(spec: &DumpSpec, upper_dir: &Path) -> io::Result
     let mut seen = BTreeSet::new();
     for pid in spec.freezer.pids().map_err(io::Error::other)? {
         for vma in vmas::list_files(pid)?.into_iter().filter(|vma| seen.insert(vma.file)) {
-            // A running process may have unmapped the file, and the kernel freed its structs.
             let link = map_files_path(pid, Span { start: vma.start, end: vma.end });
             let Ok(path) = fs::read_link(&link) else { continue };
             let verdict = is_overwritten(&vma, &path, spec, upper_dir);
@@ -33,6 +33,8 @@ pub fn find_overwritten_mapping(spec: &DumpSpec, upper_dir: &Path) -> io::Result
                 continue;
             }
 
+            // A running process may have unmapped the file, and the kernel freed its structs. So
+            // trust a positive verdict, or an error, only if the mapping is still there.
             let is_current = vmas::list_files(pid)?.contains(&vma)
                 && fs::read_link(link).is_ok_and(|now| now == path);
             if is_current && verdict? {
@@ -54,9 +56,11 @@ pub fn is_overwritten(
     spec: &DumpSpec,
     upper_dir: &Path,
 ) -> io::Result<bool> {
+    // Files in the container's other mounts, such as volumes, don't come from the image.
     if spec.mounts.iter().any(|mount| path.starts_with(mount)) {
         return Ok(false);
     }
+    // A file without a copy in the upper directory has never been changed.
     let upper = match upper_dir.join(path.strip_prefix("/").unwrap_or(path)).symlink_metadata() {
         Err(cause)
             if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>

@@ -71,8 +71,9 @@ fn path_if_sensitive(pid: i32, fd: i32, devices: &[u64]) -> io::Result<Option<Pa
     }
 }
 
+/// Returns whether a process's open file starts with the header of an SQLite database.
 fn is_sqlite(pid: i32, fd: i32) -> io::Result<bool> {
-    // Opening the file again would break a lease on it.
+    // Duplicate the descriptor, because opening the file again would break a lease on it.
     let file = File::from(duplicate_fd(pidfd(pid)?, fd)?);
 
     // SQLite opens a database for reading, and never for direct I/O, which would reject this read.

@@ -79,21 +79,21 @@ impl TargetRequirements {
     /// Returns a migration blocker for each of the container's requirements that the target node
     /// doesn't meet. The caller compares CRIU versions separately.
     #[must_use]
-    pub fn unmet(&self, offer: &TargetCapacity) -> Vec<Blocker> {
-        let paths = self.paths.intersection(&offer.absent).cloned();
+    pub fn unmet(&self, capacity: &TargetCapacity) -> Vec<Blocker> {
+        let paths = self.paths.intersection(&capacity.absent).cloned();
         let mut blockers: Vec<Blocker> = paths.map(|path| Blocker::NoSuchPath { path }).collect();
         for (of, needed, available) in [
-            (TargetResource::Memory, self.memory_bytes, offer.memory_bytes),
-            (TargetResource::HugePages, self.huge_bytes, offer.huge_bytes),
-            (TargetResource::Disk, self.disk_bytes, offer.disk_bytes),
-            (TargetResource::RunDirectory, self.checkpoint_bytes, offer.checkpoint_bytes),
+            (TargetResource::Memory, self.memory_bytes, capacity.memory_bytes),
+            (TargetResource::HugePages, self.huge_bytes, capacity.huge_bytes),
+            (TargetResource::Disk, self.disk_bytes, capacity.disk_bytes),
+            (TargetResource::RunDirectory, self.checkpoint_bytes, capacity.checkpoint_bytes),
         ] {
             if needed > available {
                 blockers.push(Blocker::InsufficientCapacity { of, needed, available });
             }
         }
 
-        if !offer.bits32
+        if !capacity.bits32
             && let Some(process) = &self.bits32
         {
             blockers.push(Blocker::Bits32 { process: process.clone() });

@@ -46,22 +46,24 @@ struct NamedFile {
     mount: Option<u32>,
 }
 
+/// Validates that every open or mapped file is of an allowed kind, and that every path which CRIU
+/// will open stays inside the container.
 pub(super) fn check(
     images: &ImageDir<'_>,
     security: &RestoreSecurityContext,
     tree: &MountTree,
 ) -> Result<(), ImageValidationError> {
-    let mut named = BTreeMap::new();
-    let mut sockets = BTreeSet::new();
-    let mut memfds = Vec::new();
+    let mut named_files = BTreeMap::new();
+    let mut socket_paths = BTreeSet::new();
+    let mut memfd_ids = Vec::new();
     let may_be_raw = security.capabilities & u64::from(NET_RAW) != 0;
     for file in images.read("files")?.entries() {
         let file: FileEntry<'_> = file?;
         match file.kind()? {
-            file_kind::REGULAR => add_named_file(&mut named, &file.regular()?)?,
+            file_kind::REGULAR => add_named_file(&mut named_files, &file.regular()?)?,
             file_kind::MEMFD => {
                 let memfd = file.memfd()?.ok_or(MalformedMessage::Incomplete)?;
-                memfds.push(memfd.id()?);
+                memfd_ids.push(memfd.id()?);
             }
             file_kind::INET_SOCKET if !is_raw(&file.inet_socket()?)? => {}
             file_kind::INET_SOCKET | file_kind::PACKET_SOCKET => {
@@ -70,7 +72,7 @@ pub(super) fn check(
                     "a process has a raw socket, but the container lacks the NET_RAW capability"
                 )
             }
-            file_kind::UNIX_SOCKET => sockets.extend(bound_path(&file.unix_socket()?)?),
+            file_kind::UNIX_SOCKET => socket_paths.extend(bound_path(&file.unix_socket()?)?),
             file_kind::INOTIFY => check_watches(&file.inotify()?, tree)?,
             kind => require!(
                 OTHER_KINDS.contains(&kind),
@@ -82,20 +84,26 @@ pub(super) fn check(
 
     // A pre-copied memfd becomes a named file after this check, and must not take the place of
     // another.
-    require!(!memfds.iter().any(|id| named.contains_key(id)), "duplicate file ID in files.img");
-    let root = security.ids.iter().find(|range| range[0] == 0).map_or(0, |range| range[1]);
-    for path in sockets.iter() {
-        tree.check_socket(path, root)?;
+    require!(
+        !memfd_ids.iter().any(|id| named_files.contains_key(id)),
+        "duplicate file ID in files.img"
+    );
+    // Each range is `[first ID in the container, first ID on the host, count]`.
+    let root_host_uid = security.ids.iter().find(|range| range[0] == 0).map_or(0, |range| range[1]);
+    for path in socket_paths.iter() {
+        tree.check_socket(path, root_host_uid)?;
     }
 
+    // Deleted files must be checked before the paths below, because this changes whether their last
+    // component may be a symlink.
     if images.has("remap-fpath") {
         for entry in images.read("remap-fpath")?.entries() {
-            check_deleted(images, &entry?, &mut named, tree)?;
+            check_deleted(images, &entry?, &mut named_files, tree)?;
         }
     }
 
     let mut seen = BTreeSet::new();
-    for file in named.values() {
+    for file in named_files.values() {
         let is_followed = file.final_symlink == FinalSymlink::Followed;
         if seen.insert((file.path.as_os_str(), is_followed)) {
             tree.check(&file.path, file.final_symlink)?;
@@ -104,6 +112,8 @@ pub(super) fn check(
     Ok(())
 }
 
+/// Adds a file that CRIU opens by path to `named`, under its file ID. Rejects one that would give
+/// the container a descriptor of the node.
 fn add_named_file(
     named: &mut BTreeMap<u32, NamedFile>,
     file: &RegularFile<'_>,
@@ -112,21 +122,23 @@ fn add_named_file(
     // CRIU matches each path, minus its first character, against the keys of its inherited
     // descriptors.
     let key = path.as_os_str().as_encoded_bytes().get(1..).unwrap_or_default();
-    let is_key =
+    let names_inherited_fd =
         key == SHARED_PIDS_KEY.as_bytes() || key.starts_with(INHERIT_KEY_PREFIX.as_bytes());
     require!(
-        !is_key && file.is_external()? == 0,
+        !names_inherited_fd && file.is_external()? == 0,
         "{path:?} refers to a file descriptor inherited from the node"
     );
 
     // Ignore `O_NOFOLLOW` in the file's flags: CRIU opens mapped files with different flags.
     let final_symlink = FinalSymlink::Followed;
+    // In protobuf's zigzag encoding, an even number is twice the ID. An odd one is negative, which
+    // means no mount.
     let mount = file.zigzag_mount_id()?.filter(|number| number % 2 == 0);
-    let before = named.insert(
+    let duplicate = named.insert(
         file.id()?,
         NamedFile { path, final_symlink, mount: mount.map(|number| number / 2) },
     );
-    require!(before.is_none(), "duplicate file ID in files.img");
+    require!(duplicate.is_none(), "duplicate file ID in files.img");
 
     Ok(())
 }
@@ -173,19 +185,19 @@ fn check_deleted(
 ) -> Result<(), ImageValidationError> {
     let id = entry.file_id()?;
     let remap_id = entry.stand_in()?;
-    let get = |id| named.get(&id).ok_or(MalformedMessage::Incomplete);
-    let NamedFile { path, mount, .. } = get(id)?;
+    let named_file = |id| named.get(&id).ok_or(MalformedMessage::Incomplete);
+    let NamedFile { path, mount, .. } = named_file(id)?;
 
-    let found = match entry.kind()? {
-        remap_kind::LINKED => tree.check(&get(remap_id)?.path, FinalSymlink::Followed)?,
-        remap_kind::GHOST => {
-            check_ghost(images, remap_id, path).and_then(|end| tree.check(path, end))?
-        }
+    let stand_in_mount = match entry.kind()? {
+        remap_kind::LINKED => tree.check(&named_file(remap_id)?.path, FinalSymlink::Followed)?,
+        remap_kind::GHOST => check_ghost(images, remap_id, path)
+            .and_then(|final_symlink| tree.check(path, final_symlink))?,
         _procfs_remap => return Ok(()),
     };
-    let is_there =
-        *mount == Some(found.id) && tree.check(path, FinalSymlink::NotFollowed)?.id == found.id;
-    require!(is_there, "the mount ID of deleted file {path:?} does not match its path");
+    // The deleted file's recorded mount, its path and its stand-in must all agree on the mount.
+    let is_on_same_mount = *mount == Some(stand_in_mount.id)
+        && tree.check(path, FinalSymlink::NotFollowed)?.id == stand_in_mount.id;
+    require!(is_on_same_mount, "the mount ID of deleted file {path:?} does not match its path");
 
     // If the name has been reused since, CRIU picks a different one.
     named.entry(id).and_modify(|file| file.final_symlink = FinalSymlink::NotFollowed);

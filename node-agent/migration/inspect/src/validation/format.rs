@@ -96,6 +96,7 @@ pub(super) fn check_image(
 
     match layout {
         Layout::Pages => {}
+        // `check_next` checks one entry, and returns false at the end of the image.
         Layout::Entries(schema) => while image.check_next(schema)? {},
         Layout::Queues(schema) => {
             while image.check_next(schema)? {

@@ -32,6 +32,8 @@ pub(super) struct Image {
 }
 
 impl<'a> ImageDir<'a> {
+    /// Lists the images in `dir`. Fails unless it holds only regular files that are allowed image
+    /// types or Dray's own files.
     pub(super) fn open(dir: &'a Path) -> Result<Self, ImageValidationError> {
         let mut layouts = BTreeMap::new();
         for entry in fs::read_dir(dir).map_err(failed(dir))? {

@@ -66,7 +66,7 @@ pub(super) fn validate(
         require!(table.insert(point.clone(), entry).is_none(), "duplicate mount at {point:?}");
     }
 
-    let covered = add_protective_mounts(&mut table, spec, security)?;
+    let added_restrictions = add_protective_mounts(&mut table, spec, security)?;
     let mut tree = MountTree::default();
     for (point, entry) in &table {
         let content = check_mount(&table, spec, security, point)?;
@@ -76,8 +76,8 @@ pub(super) fn validate(
         )?;
     }
 
-    if !covered.is_empty() {
-        images.rewrite(&image, &table.into_values().collect::<Vec<_>>(), covered)?;
+    if !added_restrictions.is_empty() {
+        images.rewrite(&image, &table.into_values().collect::<Vec<_>>(), added_restrictions)?;
     }
 
     Ok(tree)
@@ -96,24 +96,26 @@ fn add_protective_mounts(
             continue;
         }
 
-        let (parent, within) = parent(table, point)?;
-        let mut cover = parent.clone();
+        let (parent, path_in_parent) = parent(table, point)?;
+        // A read-only path is a read-only bind mount of itself. A masked path has a source on this
+        // node instead, which CRIU mounts as an external mount.
+        let mut new_mount = parent.clone();
         let mut flags = parent.flags()? | libc::MS_RDONLY;
-        cover.set_root(&within);
+        new_mount.set_root(&path_in_parent);
 
         if let Some(source) = source(spec, point) {
             flags = open_source(source)?.1;
-            cover.set_external_key(Some(mount_key(point).as_bytes()));
-            cover.set_root(Path::new("/"));
-            cover.set_kind(TMPFS);
-            cover.set_device(unused_number(table, Mount::device)?);
+            new_mount.set_external_key(Some(mount_key(point).as_bytes()));
+            new_mount.set_root(Path::new("/"));
+            new_mount.set_kind(TMPFS);
+            new_mount.set_device(unused_number(table, Mount::device)?);
         }
 
-        cover.set_flags(flags);
-        cover.set_id(unused_number(table, Mount::id)?);
-        cover.set_parent_id(parent.id()?);
-        cover.set_point(point);
-        table.insert(point.clone(), cover);
+        new_mount.set_flags(flags);
+        new_mount.set_id(unused_number(table, Mount::id)?);
+        new_mount.set_parent_id(parent.id()?);
+        new_mount.set_point(point);
+        table.insert(point.clone(), new_mount);
 
         added.push(AddedRestriction::MaskedOrReadOnly(point.clone()));
     }
@@ -134,6 +136,8 @@ fn unused_number<'a>(
     (1..u32::MAX).find(|number| !used.contains(number)).ok_or(MalformedMessage::Corrupt)
 }
 
+/// Validates that the mount at `point` is the one that this node configures there, and has the
+/// required flags. Returns where its files are, for checking paths.
 fn check_mount(
     table: &MountTable<'_>,
     spec: &RestoreSpec,
@@ -146,28 +150,39 @@ fn check_mount(
         "the mount at {point:?} has options that are not allowed in containers"
     );
 
-    let key = entry.external_key()?;
-    let (is_ours, content, restrictions) =
+    let external_key = entry.external_key()?;
+    let (matches_config, content, required_flags) =
         match (source(spec, point), security.kernel_mounts.get(point)) {
+            // The container's root.
             (Some(source), _) if point == "/" => {
-                let (root, restrictions) = open_source(source)?;
+                let (root, required_flags) = open_source(source)?;
                 let read_only = if security.read_only_root { libc::MS_RDONLY } else { 0 };
-                (key.is_none(), MountContent::Files(root), restrictions | read_only)
+                (external_key.is_none(), MountContent::Files(root), required_flags | read_only)
             }
+            // A path that this node provides, which CRIU finds by its external key.
             (Some(source), _) => {
-                let (root, restrictions) = open_source(source)?;
-                (key == Some(mount_key(point).as_bytes()), MountContent::Files(root), restrictions)
+                let (root, required_flags) = open_source(source)?;
+                (
+                    external_key == Some(mount_key(point).as_bytes()),
+                    MountContent::Files(root),
+                    required_flags,
+                )
             }
+            // A kernel file system such as `/proc`.
             (None, Some(wanted)) => {
                 (is_fresh_instance(table, point, wanted)?, MountContent::Kernel, wanted.attributes)
             }
+            // A read-only path within a kernel file system.
             (None, None) => {
                 (is_bound_to_itself(table, point)?, MountContent::Kernel, libc::MS_RDONLY)
             }
         };
-    require!(is_ours, "the mount at {point:?} does not match the one configured on this node");
     require!(
-        restrictions & RESTRICTIONS & !entry.flags()? == 0,
+        matches_config,
+        "the mount at {point:?} does not match the one configured on this node"
+    );
+    require!(
+        required_flags & RESTRICTIONS & !entry.flags()? == 0,
         "the mount at {point:?} lacks a required flag (ro, nosuid, nodev or noexec)"
     );
 

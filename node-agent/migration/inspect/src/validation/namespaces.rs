@@ -77,30 +77,32 @@ pub(super) fn validate(
     ids: &[[u32; 3]],
     processes: &[DumpedProcess],
 ) -> Result<u32, ImageValidationError> {
-    let (first, others) = processes.split_first().ok_or(MalformedMessage::Corrupt)?;
+    let (init, other_processes) = processes.split_first().ok_or(MalformedMessage::Corrupt)?;
     let inventory = images.read("inventory")?;
-    let own = images.read(&format!("ids-{}", first.pid))?;
+    let init_ids = images.read(&format!("ids-{}", init.pid))?;
     let inventory: Inventory<'_> = inventory.first()?;
-    let own: NamespaceIds<'_> = own.first()?;
+    let init_ids: NamespaceIds<'_> = init_ids.first()?;
     check_inventory(&inventory)?;
-    check_own_namespaces(&own, &inventory.criu_namespaces()?, shares)?;
+    check_own_namespaces(&init_ids, &inventory.criu_namespaces()?, shares)?;
 
     // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns`
     // image for it.
+    // A container that shares its task's PID namespace must join it, and can't have PID 1. Any
+    // other must create its own.
     let shares_pids = shares == Some(SharedNamespaces::Processes);
-    let enters = images.has(&format!("pidns-{}", Namespace::Pid.required_id(&own)?));
+    let joins_existing = images.has(&format!("pidns-{}", Namespace::Pid.required_id(&init_ids)?));
     require!(
-        enters == shares_pids && (first.pid != 1) == shares_pids,
+        joins_existing == shares_pids && (init.pid != 1) == shares_pids,
         "the PID namespace in the CRIU images does not match the container's \
          shareProcessNamespace setting"
     );
 
-    for process in others.iter() {
-        check_same(images, process, &own)?;
+    for process in other_processes.iter() {
+        check_same(images, process, &init_ids)?;
     }
 
-    check_id_maps(images, Namespace::User.required_id(&own)?, ids)?;
-    Ok(Namespace::Mount.required_id(&own)?)
+    check_id_maps(images, Namespace::User.required_id(&init_ids)?, ids)?;
+    Ok(Namespace::Mount.required_id(&init_ids)?)
 }
 
 fn check_inventory(inventory: &Inventory<'_>) -> Result<(), ImageValidationError> {
@@ -117,15 +119,17 @@ fn check_inventory(inventory: &Inventory<'_>) -> Result<(), ImageValidationError
     Ok(())
 }
 
+/// Requires that each namespace of the container's init differs from CRIU's, so that the restore
+/// creates a new one. The exception is a network namespace shared with the task's main container.
 fn check_own_namespaces(
-    own: &NamespaceIds<'_>,
-    of_criu: &NamespaceIds<'_>,
+    init_ids: &NamespaceIds<'_>,
+    criu_ids: &NamespaceIds<'_>,
     shares: Option<SharedNamespaces>,
 ) -> Result<(), ImageValidationError> {
     for namespace in Namespace::ALL {
-        let id = namespace.id(own)?;
+        let id = namespace.id(init_ids)?;
         // CRIU reads a missing ID as zero.
-        let criu_id = namespace.id(of_criu)?.unwrap_or(0);
+        let criu_id = namespace.id(criu_ids)?.unwrap_or(0);
         if namespace == Namespace::Network && shares.is_some() {
             // The shim joins the process to the task's network namespace when CRIU creates the user
             // namespace (`criu::join`).

@@ -75,13 +75,14 @@ impl MountTree {
         final_symlink: FinalSymlink,
     ) -> Result<&MountEntry, ImageValidationError> {
         let bytes = path.as_os_str().as_bytes();
+        // Submounts come after their parents, so the last match is the innermost mount.
         let found = self
             .0
             .iter()
             .rev()
             .find_map(|mount| Some((mount, strip_mount_point(bytes, &mount.point)?)));
 
-        let Some((mount, rest)) = found.filter(|_| is_normalized(bytes)) else {
+        let Some((mount, path_in_mount)) = found.filter(|_| is_normalized(bytes)) else {
             return Err(ImageValidationError::Forbidden(format!(
                 "{path:?} is not a normalized absolute path in the container"
             )));
@@ -89,9 +90,9 @@ impl MountTree {
 
         let has_link = match &mount.content {
             MountContent::Files(root) => {
-                has_symlink(root, rest, final_symlink).map_err(failed(path))?
+                has_symlink(root, path_in_mount, final_symlink).map_err(failed(path))?
             }
-            MountContent::Kernel => has_magic_link(rest),
+            MountContent::Kernel => has_magic_link(path_in_mount),
         };
         require!(!has_link, "the container uses {path:?}, which now resolves through a symlink");
 
@@ -107,37 +108,46 @@ impl MountTree {
         Ok(mount)
     }
 
-    /// Validates the path of a Unix socket, which CRIU unlinks and binds as the container's `root`.
-    /// The application chose the path, so it may contain symlinks such as `/var/run`. But a
-    /// non-root user's symlink must lead to a directory owned by that user.
-    pub(super) fn check_socket(&self, path: &Path, root: u32) -> Result<(), ImageValidationError> {
-        let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
-        let mut left = names(path.parent().unwrap_or(path));
+    /// Validates the path of a Unix socket, which CRIU unlinks and binds as the container's root
+    /// user, whose host ID is `root_uid`. The application chose the path, so it may contain
+    /// symlinks such as `/var/run`. But a non-root user's symlink must lead to a directory owned by
+    /// that user.
+    pub(super) fn check_socket(
+        &self,
+        path: &Path,
+        root_uid: u32,
+    ) -> Result<(), ImageValidationError> {
+        let reversed_components =
+            |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
+        // Resolve the socket's directory one component at a time, as the kernel would, and note who
+        // owns each symlink on the way.
+        let mut remaining = reversed_components(path.parent().unwrap_or(path));
         let mut dir = PathBuf::new();
         let mut symlink_owners = Vec::new();
-        while let Some(name) = left.pop() {
+        while let Some(name) = remaining.pop() {
             match name.as_bytes() {
                 b"." => {}
                 b".." => _ = dir.pop(),
                 _ => dir.push(name),
             }
 
-            if let Some((owner, Some(target))) = self.owner_and_target(&dir)? {
+            if let Some((owner_uid, Some(target))) = self.owner_and_target(&dir)? {
                 require!(
                     symlink_owners.len() < SYMLINKS_MAX,
                     "too many levels of symlinks in socket path {path:?}"
                 );
-                symlink_owners.push(owner);
+                symlink_owners.push(owner_uid);
                 dir.pop();
-                left.extend(names(&target));
+                remaining.extend(reversed_components(&target));
             }
         }
 
-        let owner = self.owner_and_target(&dir)?.map(|found| found.0);
-        let is_theirs =
-            symlink_owners.into_iter().all(|linker| linker == root || Some(linker) == owner);
+        let owner_uid = self.owner_and_target(&dir)?.map(|found| found.0);
+        let is_allowed = symlink_owners
+            .into_iter()
+            .all(|symlink_owner| symlink_owner == root_uid || Some(symlink_owner) == owner_uid);
         require!(
-            is_theirs,
+            is_allowed,
             "a non-root user's symlink redirects socket {path:?} to {dir:?}, which that user does \
              not own"
         );

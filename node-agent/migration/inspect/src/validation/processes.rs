@@ -33,25 +33,27 @@ pub(super) fn validate(
     security: &RestoreSecurityContext,
 ) -> Result<Vec<DumpedProcess>, ImageValidationError> {
     let mut processes = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut seen_tids = BTreeSet::new();
     for entry in images.read("pstree")?.entries() {
         let entry: Process<'_> = entry?;
         let pid = entry.pid()?;
-        let numbers = entry.threads().collect::<Result<Vec<_>, _>>()?;
+        let tids = entry.threads().collect::<Result<Vec<_>, _>>()?;
         let mut threads = Vec::from_iter(validate_thread(images, security, pid, pid)?);
 
         // A zombie's thread list contains no meaningful TID.
-        let numbers = if threads.is_empty() { vec![pid] } else { numbers };
+        let tids = if threads.is_empty() { vec![pid] } else { tids };
+        // Only the first process may lack a parent. The main thread must come first, and no TID may
+        // be used twice.
         let is_in_tree = (entry.parent()? == 0) == processes.is_empty()
-            && numbers.first() == Some(&pid)
-            && numbers.iter().all(|number| seen.insert(*number));
+            && tids.first() == Some(&pid)
+            && tids.iter().all(|tid| seen_tids.insert(*tid));
         require!(
             is_in_tree,
             "process {pid} has an invalid parent or thread list in the process tree"
         );
 
-        for number in &numbers[1..] {
-            threads.extend(validate_thread(images, security, pid, *number)?);
+        for tid in &tids[1..] {
+            threads.extend(validate_thread(images, security, pid, *tid)?);
         }
 
         processes.push(DumpedProcess { pid, threads });
@@ -85,7 +87,8 @@ fn validate_thread(
     let seccomp_mode = thread.seccomp_mode()?;
     let first_filter = thread.seccomp_filter()?;
 
-    // CRIU registers the area while the thread has all capabilities and no filter.
+    // CRIU registers a thread's rseq(2) area while the thread has all capabilities and no seccomp
+    // filter, so the filter can't forbid it. Address 0 means that there is no such area.
     let rseq = thread.rseq()?.unwrap_or_default().address()?;
     require!(
         rseq == 0 || security.allows_rseq,
@@ -146,6 +149,8 @@ fn check_task(
     Ok(())
 }
 
+/// Validates a thread's user and group IDs, capabilities and `no_new_privs` flag against the
+/// container's security context.
 fn check_credentials(
     credentials: &Credentials<'_>,
     security: &RestoreSecurityContext,
@@ -171,25 +176,25 @@ fn check_credentials(
         );
     }
 
-    let sets = [
+    let capability_sets = [
         capability_bits(credentials.inheritable_capabilities())?,
         capability_bits(credentials.permitted_capabilities())?,
         capability_bits(credentials.effective_capabilities())?,
         capability_bits(credentials.bounding_capabilities())?,
         capability_bits(credentials.ambient_capabilities())?,
     ];
-    for bits in sets {
-        let more = bits & !security.capabilities;
+    for bits in capability_sets {
+        let excess = bits & !security.capabilities;
         require!(
-            more == 0,
+            excess == 0,
             "process {pid} has capability {}, which is not allowed for the container",
-            more.trailing_zeros()
+            excess.trailing_zeros()
         );
     }
 
-    let has_flag = credentials.no_new_privileges()? == 1;
+    let has_no_new_privs = credentials.no_new_privileges()? == 1;
     require!(
-        has_flag || !security.no_new_privileges,
+        has_no_new_privs || !security.no_new_privileges,
         "process {pid} lacks the required no_new_privs flag"
     );
 

@@ -20,6 +20,7 @@ const FLAG_TSYNC: u32 = 1;
 /// `SECCOMP_FILTER_FLAG_LOG`: the kernel logs the syscalls that the filter does not allow.
 const FLAG_LOG: u32 = 2;
 
+/// Adds the `required` filters (BPF programs) to each thread in the images that lacks them.
 pub(super) fn ensure_filters(
     images: &mut ImageDir<'_>,
     required: &[Vec<u8>],
@@ -37,6 +38,7 @@ pub(super) fn ensure_filters(
         chains.ensure_process(process)?;
     }
 
+    // `is_unused` keeps the original length, so equal lengths mean that nothing was added.
     if chains.filters.len() == chains.is_unused.len() {
         return Ok(());
     }
@@ -64,15 +66,17 @@ impl FilterChains<'_> {
         &mut self,
         DumpedProcess { pid, threads }: &DumpedProcess,
     ) -> Result<(), ImageValidationError> {
+        // A zombie has no threads.
         let Some((main, others)) = threads.split_first() else { return Ok(()) };
         let first =
             self.filters.get(main.first_filter as usize).ok_or(MalformedMessage::Corrupt)?;
-        let is_for_all = first.flags()? & FLAG_TSYNC != 0
+        // With TSYNC, the images give the other threads no filters of their own.
+        let uses_tsync = first.flags()? & FLAG_TSYNC != 0
             && others.iter().all(|thread| thread.seccomp_mode == libc::SECCOMP_MODE_DISABLED);
-        let (installing, flags) =
-            if is_for_all { (&threads[..1], FLAG_TSYNC) } else { (&threads[..], 0) };
+        let (installing_threads, flags) =
+            if uses_tsync { (&threads[..1], FLAG_TSYNC) } else { (&threads[..], 0) };
 
-        for thread in installing {
+        for thread in installing_threads {
             require!(
                 thread.seccomp_mode == libc::SECCOMP_MODE_FILTER,
                 "a thread of process {pid} has no seccomp filter"
@@ -85,10 +89,12 @@ impl FilterChains<'_> {
 
     /// Adds any of this node's seccomp filters that are missing from the thread's filter chain,
     /// which starts at index `first`.
+    /// Each filter in the chain must have exactly `flags`, apart from `FLAG_LOG`.
     fn add_missing(&mut self, first: usize, flags: u32) -> Result<(), ImageValidationError> {
         let mut missing: Vec<_> = self.required.iter().collect();
         let mut next = Some(first);
         while let Some(at) = next {
+            // Marking each filter as used also rules out a cycle.
             require!(
                 self.is_unused.get_mut(at).is_some_and(std::mem::take),
                 "a seccomp filter chain refers to a missing or already used filter"

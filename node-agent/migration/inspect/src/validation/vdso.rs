@@ -27,40 +27,45 @@ const IS_PRESENT: u32 = 4;
 const VDSO_BYTES_MAX: u64 = 64 << 10;
 const JUMP_BYTES: usize = 16;
 
+/// Validates a process's vDSO, and that none of its threads or signal handlers would resume in code
+/// that the restore doesn't preserve.
 pub(super) fn check(
     images: &ImageDir<'_>,
     process: &DumpedProcess,
-    handlers: &HandlerReturns,
+    handler_returns: &HandlerReturns,
 ) -> Result<(), ImageValidationError> {
     let pid = process.pid;
+    // Start with every address at which the process may resume, and cross off those in mappings
+    // that survive the restore.
     let mut stranded: BTreeSet<u64> =
         process.threads.iter().map(|thread| thread.instruction_pointer).collect();
-    stranded.extend(handlers.get(&pid).into_iter().flatten());
+    stranded.extend(handler_returns.get(&pid).into_iter().flatten());
 
     for mapping in images.read(&format!("mm-{pid}"))?.first::<Memory>()?.mappings() {
         let mapping = mapping?;
         let start = mapping.start()?;
         let end = mapping.end()?;
-        let positions: Vec<u64> = stranded.range(start..end.max(start)).copied().collect();
+        let in_mapping: Vec<u64> = stranded.range(start..end.max(start)).copied().collect();
 
         if mapping.status()? & mapping_status::VDSO != 0 {
             let vdso = read(images, pid, start, end.wrapping_sub(start))?;
             let is_harmless =
                 |vdso: &[u8]| symbols_in_bounds(vdso) == Some(true) || is_host_vdso(vdso);
             require!(vdso.as_deref().is_some_and(is_harmless), "process {pid} has a modified vDSO");
-            if positions.is_empty() || !vdso.as_deref().is_some_and(is_host_vdso) {
+            // An address in the vDSO survives only if this kernel has the identical vDSO.
+            if in_mapping.is_empty() || !vdso.as_deref().is_some_and(is_host_vdso) {
                 continue;
             }
         }
 
-        for position in positions {
-            stranded.remove(&position);
+        for address in in_mapping {
+            stranded.remove(&address);
         }
     }
 
     // A thread outside of all mappings is in the vDSO of an earlier restore, which CRIU omits.
     require!(
-        handlers.get(&pid).is_none_or(|returns| returns.is_disjoint(&stranded)),
+        handler_returns.get(&pid).is_none_or(|returns| returns.is_disjoint(&stranded)),
         "a signal handler of process {pid} may return into a vDSO that this kernel lacks: try \
          again later or on a node with the same kernel, or restart the task"
     );
@@ -82,27 +87,30 @@ fn read(
 ) -> Result<Option<Vec<u8>>, ImageValidationError> {
     let pagemap = images.read(&format!("pagemap-{pid}"))?;
     let end = start.saturating_add(bytes);
-    let mut before = 0_u64;
-    let mut within = 0_u64;
+    // The pages file holds all present pages back to back. Add up those below the range, which give
+    // its offset in the file, and those inside it. The pagemap's first entry is its header.
+    let mut file_offset = 0_u64;
+    let mut present_bytes = 0_u64;
     for run in pagemap.entries().skip(1) {
         let run: PageRun<'_> = run?;
         if run.flags()? & IS_PRESENT != 0 {
-            let from = run.start()?;
+            let run_start = run.start()?;
             let pages = run.count()?.max(run.legacy_count()?);
-            let to = from.saturating_add(pages.saturating_mul(PAGE_BYTES));
-            before = before.saturating_add(to.min(start).saturating_sub(from));
-            within = within.saturating_add(to.min(end).saturating_sub(from.max(start)));
+            let run_end = run_start.saturating_add(pages.saturating_mul(PAGE_BYTES));
+            file_offset = file_offset.saturating_add(run_end.min(start).saturating_sub(run_start));
+            present_bytes =
+                present_bytes.saturating_add(run_end.min(end).saturating_sub(run_start.max(start)));
         }
     }
 
-    if within != bytes || bytes > VDSO_BYTES_MAX {
+    if present_bytes != bytes || bytes > VDSO_BYTES_MAX {
         return Ok(None);
     }
 
     let mut memory = vec![0; usize::try_from(bytes).map_err(|_| MalformedMessage::Corrupt)?];
     images.read_at(
         &format!("pages-{}", pagemap.first::<PagemapHead>()?.pages_id()?),
-        before,
+        file_offset,
         &mut memory,
     )?;
 

@@ -31,9 +31,11 @@ pub(super) fn find_violation(
     mounts: &[MountSource],
 ) -> io::Result<Option<String>> {
     let init = ProcDir::of(container.init)?;
-    let own = namespaces(&init)?;
-    let ours = namespaces(&ProcDir::of(std::process::id().cast_signed())?)?;
-    if let Some(shared) = own.iter().find(|namespace| ours.contains(namespace)) {
+    let container_namespaces = namespaces(&init)?;
+    let host_namespaces = namespaces(&ProcDir::of(std::process::id().cast_signed())?)?;
+    if let Some(shared) =
+        container_namespaces.iter().find(|namespace| host_namespaces.contains(namespace))
+    {
         return Ok(Some(format!("the container is in the host namespace {shared}")));
     }
 
@@ -46,15 +48,16 @@ pub(super) fn find_violation(
         ));
     }
 
-    let of_process = |process: &Process, _: &mut Snapshot| {
-        let found = process_violation(&ProcDir::of(process.pid)?, &own, security_context)?;
-        Ok(found.map(|excess| format!("process {} {excess}", process.id)))
+    let check_process = |process: &Process, _: &mut Snapshot| {
+        let found =
+            process_violation(&ProcDir::of(process.pid)?, &container_namespaces, security_context)?;
+        Ok(found.map(|violation| format!("process {} {violation}", process.id)))
     };
-    let of_processes =
-        inspect_each(container, &container.processes, &mut Snapshot::default(), of_process)?;
+    let violations =
+        inspect_each(container, &container.processes, &mut Snapshot::default(), check_process)?;
     let mountinfo = crate::proc::mountinfo(container.init)?;
 
-    Ok(of_processes
+    Ok(violations
         .into_iter()
         .flatten()
         .next()
@@ -81,10 +84,13 @@ fn process_violation(
     found.filter_map(io::Result::transpose).next().transpose()
 }
 
+/// Describes the first way in which a thread, given its `/proc/TID/status`, exceeds the security
+/// context.
 fn thread_violation(
     status: &Fields<'_>,
     security_context: &RestoreSecurityContext,
 ) -> Option<&'static str> {
+    // The status shows host IDs. The subtraction wraps for an ID below the range.
     let is_granted = |id: u32| {
         security_context.ids.iter().any(|&[_, first, count]| id.wrapping_sub(first) < count)
     };
@@ -108,10 +114,11 @@ fn thread_violation(
     }
 }
 
+/// Describes the first mount that is unexpected, or that should be read-only or masked but isn't.
 fn mount_violation(
     mountinfo: &str,
     security_context: &RestoreSecurityContext,
-    given: &[MountSource],
+    configured: &[MountSource],
 ) -> Option<String> {
     // If several mounts share a mount point, the last one is on top.
     let mounted: BTreeMap<PathBuf, &str> =
@@ -120,8 +127,11 @@ fn mount_violation(
 
     for point in mounted.keys() {
         let is_known = point == root
-            || given.iter().any(|mount| mount.path == *point)
-            || security_context.kernel_mounts.keys().any(|kernels| point.starts_with(kernels));
+            || configured.iter().any(|mount| mount.path == *point)
+            || security_context
+                .kernel_mounts
+                .keys()
+                .any(|kernel_mount| point.starts_with(kernel_mount));
         if !is_known {
             return Some(format!("the container has an unexpected mount at {point:?}"));
         }

@@ -154,6 +154,8 @@ fn shift(id: u32, from: u32, to: u32, count: u32) -> Option<u32> {
 }
 
 /// Runs `inspect` on all items in parallel and returns the results in item order.
+/// Each call records into a snapshot of its own, which is then merged into `into`. Fails if an item
+/// hasn't started within the container's inspection timeout.
 pub(super) fn inspect_each<T: Sync, R: Send>(
     container: &Container,
     items: &[T],

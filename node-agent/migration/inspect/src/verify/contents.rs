@@ -103,15 +103,18 @@ pub fn has_contents(images: &Path) -> bool {
 }
 
 impl ChecksumPass<'_> {
+    /// Checksums all of a process's memory, except for mappings that the kernel owns.
     fn memory(&mut self, process: Process) -> io::Result<()> {
         let name = format!("the memory of process {}", process.id);
         let pid = process.pid;
         self.contents.sums.add_item(&name, String::new())?;
 
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
-        let mut pages = Ranges::new();
+        let mut private_pages = Ranges::new();
         for mapping in parse(&bounded::read_to_string(format!("/proc/{pid}/smaps"))?) {
             let MapsLine { span, permissions, .. } = mapping.line;
+            // Only the source guesses what is a vDSO left from an earlier restore. The target uses
+            // the source's list of skipped ranges.
             let is_vdso =
                 self.side == Side::Source && may_be_old_vdso(permissions, mapping.line.name, span);
             if mapping.belongs_to_kernel() || is_vdso {
@@ -119,24 +122,25 @@ impl ChecksumPass<'_> {
             } else if permissions.ends_with('s') {
                 self.shared(&name, pid, &mapping)?;
             } else {
+                // The flag `ht` marks huge pages (hugetlbfs).
                 if mapping.line.has_file() && !mapping.has_flag("ht") {
-                    add_file_data(pid, &mapping, &mut pages)?;
+                    add_file_data(pid, &mapping, &mut private_pages)?;
                 }
                 if mapping.is_populated {
-                    add_populated(&pagemap, span, &mut pages)?;
+                    add_populated(&pagemap, span, &mut private_pages)?;
                 }
             }
         }
 
         let skipped = self.contents.skipped.iter().filter(|(id, ..)| *id == process.id);
         for &(_, start, end) in skipped {
-            pages.remove(Span { start, end });
+            private_pages.remove(Span { start, end });
         }
 
         let mut add =
             |batch: PageBatch<'_>| self.contents.sums.add(&name, batch.address, batch.bytes);
         // Unreadable pages, such as those beyond the end of a file, count as zeros.
-        match read_pages(pid, &pages, &Ranges::new(), &mut add) {
+        match read_pages(pid, &private_pages, &Ranges::new(), &mut add) {
             Ok(_) => Ok(()),
             Err(
                 PageReadError::Process { cause, .. }

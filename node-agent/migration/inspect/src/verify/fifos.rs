@@ -20,23 +20,25 @@ use super::snapshot::{FactSubject, Snapshot};
 
 /// Makes each process reopen its FIFOs that wrongly report a hangup, unless another descriptor
 /// refers to the same FIFO. Call this in CRIU's `post-restore` hook.
-pub(super) fn reopen(had: &Snapshot, container: &Container) {
-    let is_named = |subject| {
-        had.value(Row::Descriptors, subject, Property::Object)
+pub(super) fn reopen(expected: &Snapshot, container: &Container) {
+    let is_named_fifo = |subject| {
+        expected
+            .value(Row::Descriptors, subject, Property::Object)
             .is_some_and(|path| path.starts_with('/'))
     };
-    let shared =
-        had.facts(Row::Descriptors).filter(|fact| fact.property == Property::FirstDescriptor);
-    let shared: BTreeSet<&str> = shared.map(|fact| fact.value).collect();
+    let shared_fifos =
+        expected.facts(Row::Descriptors).filter(|fact| fact.property == Property::FirstDescriptor);
+    let shared_fifos: BTreeSet<&str> = shared_fifos.map(|fact| fact.value).collect();
 
-    for fact in had
+    for fact in expected
         .facts(Row::Queues)
         .filter(|fact| fact.property == Property::PipeInput && fact.value == PIPE_IS_OPEN)
     {
         if let FactSubject::Descriptor(process, fd) = fact.subject
-            && is_named(fact.subject)
-            && !shared.contains(ProcessFd { process, fd }.to_string().as_str())
+            && is_named_fifo(fact.subject)
+            && !shared_fifos.contains(ProcessFd { process, fd }.to_string().as_str())
         {
+            // If this fails, the later comparison reports the hangup as a difference.
             let _the_comparison_decides = replace(container, fact.subject, fd);
         }
     }
@@ -57,30 +59,33 @@ fn replace(container: &Container, subject: FactSubject, fd: i32) -> io::Result<(
     .map_err(io::Error::other)
 }
 
-/// Makes a process replace its descriptor `fd` of the FIFO `was` with a newly opened one.
+/// Makes a process replace its descriptor `fd` of the FIFO `old_stat` with a newly opened one.
 fn reopen_fifo(
     session: &mut InjectionSession,
     page: u64,
     fd: i32,
     flags: OFlags,
-    was: &Stat,
+    old_stat: &Stat,
 ) -> Result<(), InjectError> {
-    let number = u64::from(fd.cast_unsigned());
+    let old_fd = u64::from(fd.cast_unsigned());
     session.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
-    let new =
+    let new_fd =
         session.syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
-    let opened = session.duplicate_fd(i32::try_from(new).unwrap_or(-1))?;
+    let opened = session.duplicate_fd(i32::try_from(new_fd).unwrap_or(-1))?;
 
     // Check that it is the same FIFO: the process is still root and may have a fake `/proc`.
-    let is_same = fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
+    let is_same = fstat(&opened).is_ok_and(|new_stat| {
+        (new_stat.st_dev, new_stat.st_ino) == (old_stat.st_dev, old_stat.st_ino)
+    });
     if is_same && fcntl_setfl(&opened, flags).is_ok() {
-        let closes = session
-            .syscall(libc::SYS_fcntl, [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
+        // `F_GETFD` returns 1 with close-on-exec and 0 without, which `dup3` is told to keep.
+        let has_cloexec = session
+            .syscall(libc::SYS_fcntl, [old_fd, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
         session.syscall(
             libc::SYS_dup3,
-            [new, number, closes * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0],
+            [new_fd, old_fd, has_cloexec * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0],
         )?;
     }
 
-    session.syscall(libc::SYS_close, [new, 0, 0, 0, 0, 0]).map(drop)
+    session.syscall(libc::SYS_close, [new_fd, 0, 0, 0, 0, 0]).map(drop)
 }

@@ -81,6 +81,7 @@ impl Inspection {
 
     /// Records the container's threads, and the other state that CRIU's dump disturbs by adding
     /// file descriptors and changing socket options.
+    /// Returns each process's descriptor numbers, for [`Self::processes`].
     pub(super) fn threads(&mut self, container: &Container) -> io::Result<ProcessFds> {
         let processes = &container.processes;
         self.snapshot.record(

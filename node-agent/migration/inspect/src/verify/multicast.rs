@@ -44,9 +44,12 @@ pub(super) fn groups(pid: i32) -> io::Result<Vec<MulticastGroup>> {
     Ok(parse(&four, &six))
 }
 
+/// Parses `/proc/net/igmp` and `/proc/net/igmp6`. In the first, each interface has a line, followed
+/// by a tab-indented line per group. The second has a line per group, with the interface's index,
+/// its name and the address. Addresses are hexadecimal.
 fn parse(igmp: &str, igmp6: &str) -> Vec<MulticastGroup> {
     let mut interface = "";
-    let four = igmp.lines().filter_map(|line| {
+    let ipv4_groups = igmp.lines().filter_map(|line| {
         let mut fields = line.split_ascii_whitespace();
         if !line.starts_with('\t') {
             interface = fields.nth(1)?.trim_end_matches(':');
@@ -56,7 +59,7 @@ fn parse(igmp: &str, igmp6: &str) -> Vec<MulticastGroup> {
         Some(MulticastGroup { address: address.into(), interface: interface.to_owned() })
     });
 
-    let six = igmp6.lines().filter_map(|line| {
+    let ipv6_groups = igmp6.lines().filter_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let interface = fields.next()?.to_owned();
         Some(MulticastGroup {
@@ -64,7 +67,7 @@ fn parse(igmp: &str, igmp6: &str) -> Vec<MulticastGroup> {
             interface,
         })
     });
-    four.chain(six).collect()
+    ipv4_groups.chain(ipv6_groups).collect()
 }
 
 /// Records a socket's multicast group memberships, such as `239.1.2.3%eth0` with the value

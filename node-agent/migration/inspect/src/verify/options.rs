@@ -239,17 +239,22 @@ impl<'a> Socket<'a> {
         self.options_like(&[], &[])
     }
 
-    /// Like [`Self::options`], but takes those that are named in `same` from another socket's
-    /// result.
-    pub fn options_like(&self, other: &[SocketOption], same: &[&str]) -> Vec<SocketOption> {
+    /// Returns the options that a new socket needs to become like this one, in order. Those named
+    /// in `copied_names` aren't read from this socket, but copied from `other_options`, which is
+    /// the result for another socket.
+    pub fn options_like(
+        &self,
+        other_options: &[SocketOption],
+        copied_names: &[&str],
+    ) -> Vec<SocketOption> {
         let mut options = Vec::new();
         for group in all_groups().filter(|group| (group.applies)(self)) {
             for &spec @ (name, number, _) in group.options {
-                if same.contains(&name) {
+                if copied_names.contains(&name) {
                     options.extend(
-                        other
+                        other_options
                             .iter()
-                            .find(|one| (one.level, one.number) == (group.level, number))
+                            .find(|option| (option.level, option.number) == (group.level, number))
                             .cloned(),
                     );
                 } else if let Some(value) = unusual(self.fd, group.level, spec) {
@@ -340,11 +345,13 @@ pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
         return Ok(set_tcp_congestion(fd, fact.value)?);
     }
 
-    let mut all = all_groups();
-    let found = all
+    let mut groups = all_groups();
+    let found = groups
         .find_map(|group| Some((group.level, *group.options.iter().find(|spec| spec.0 == name)?)));
     let (level, spec) = found.ok_or_else(|| fact.malformed())?;
     let wanted = fact.list::<i32>()?;
+    // This thread has all capabilities in the container, and would bypass the kernel's check for a
+    // privileged option.
     if PRIVILEGED.contains(&name) || read(fd, level, spec)? == wanted {
         return Ok(());
     }

@@ -55,22 +55,27 @@ pub(super) fn record(
 /// that clients see the right peer credentials. The processes must still have all capabilities, as
 /// they do in CRIU's `post-restore` hook.
 pub(super) fn restore_listener_credentials(
-    had: &Snapshot,
+    expected: &Snapshot,
     container: &Container,
 ) -> io::Result<()> {
-    for fact in had.facts(Row::Peers).filter(|fact| fact.property == Property::ListenerCredentials)
+    for fact in
+        expected.facts(Row::Peers).filter(|fact| fact.property == Property::ListenerCredentials)
     {
         let (FactSubject::Descriptor(_, fd), [user, group]) =
             (fact.subject, fact.numbers::<u64, 2>()?)
         else {
             continue;
         };
+        // CRIU has already called `listen` as root.
         if [user, group] == [0, 0] {
             continue;
         }
 
-        let backlog = had.value(Row::Sockets, fact.subject, Property::Backlog).unwrap_or_default();
+        let backlog =
+            expected.value(Row::Sockets, fact.subject, Property::Backlog).unwrap_or_default();
         let [backlog] = Fact { value: backlog, ..fact }.numbers()?;
+        // Switch only the effective IDs (`!0` leaves an ID unchanged), listen, and switch back to
+        // root.
         let calls = [
             (libc::SYS_setresgid, [!0, group, !0]),
             (libc::SYS_setresuid, [!0, user, !0]),

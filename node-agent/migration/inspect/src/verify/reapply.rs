@@ -102,6 +102,8 @@ pub(super) fn reapply_all(
     })?
 }
 
+/// Reapplies each category (row) of the recorded state `had` that can be set from outside the
+/// container, and returns the failures. `scratch` is a directory for a temporary file.
 fn reapply_rows(had: &Snapshot, container: &Container, scratch: &Path) -> ReapplyErrors {
     let mut resolver = SubjectResolver { container, open: None, threads: BTreeMap::new() };
     let mut rows = Reapplier { had, failures: ReapplyErrors::new() };
@@ -282,6 +284,8 @@ fn reset(socket: &OwnedFd) -> io::Result<()> {
 /// Events can't be injected, so this function fills the queue until it overflows and then drains
 /// all earlier events.
 fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
+    // The caller has drained all queues, so an event means that this queue has already been
+    // overflowed through another descriptor.
     if ioctl_fionread(queue)? > 0 {
         return Ok(());
     }

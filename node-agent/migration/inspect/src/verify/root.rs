@@ -14,16 +14,16 @@ use super::snapshot::{FactSubject, Snapshot};
 
 /// Makes the init process call chroot(2) again. It must still have all capabilities, as in CRIU's
 /// `post-restore` hook.
-pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
+pub(super) fn restore(expected: &Snapshot, container: &Container) -> io::Result<()> {
     let init = FactSubject::Process(container.id_of(container.init));
     let Some(root) =
-        had.value(Row::Directories, init, Property::RootDirectory).filter(|root| *root != "/")
+        expected.value(Row::Directories, init, Property::RootDirectory).filter(|root| *root != "/")
     else {
         return Ok(());
     };
 
-    // The path is untrusted. A symlink in it could lead through `/proc` to one of CRIU's
-    // directories.
+    // The path is untrusted, and a symlink in it could lead through `/proc` to one of CRIU's
+    // directories. Opening it without following symlinks rules that out.
     directory(container.init, root)?;
     if is_chrooted(container.init) || !root.starts_with('/') || root.len() as u64 >= PAGE_BYTES {
         return Err(io::ErrorKind::InvalidFilename.into());

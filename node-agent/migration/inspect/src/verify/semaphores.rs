@@ -24,18 +24,19 @@ pub(super) fn record(container: &Container, into: &mut Snapshot) -> io::Result<(
         return Ok(());
     }
 
-    let mut seen = BTreeSet::new();
+    let mut seen_lists = BTreeSet::new();
     for process in &container.processes {
         let threads = KernelThread::all_of(process.pid)?;
-        let lists = threads
+        let undo_lists = threads
             .into_iter()
             .map(KernelThread::undo_list)
             .collect::<io::Result<BTreeSet<_>>>()?;
 
-        for list in lists.iter().flatten() {
+        for list in undo_lists.iter().flatten() {
             let adjustments = list.adjustments(&sizes)?;
-            // CRIU gives each process one list of its own.
-            if !adjustments.is_empty() && (lists.len() > 1 || !seen.insert(*list)) {
+            // CRIU gives each process one undo list of its own. So adjustments can't be restored if
+            // its threads have different lists, or if another process has the same one.
+            if !adjustments.is_empty() && (undo_lists.len() > 1 || !seen_lists.insert(*list)) {
                 return Err(io::Error::other(format!(
                     "process {} shares its SEM_UNDO adjustments with another process, or not \
                      among its threads",

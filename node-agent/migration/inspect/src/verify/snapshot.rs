@@ -123,26 +123,30 @@ impl Snapshot {
         &'a self,
         other: &'a Self,
     ) -> impl Iterator<Item = Difference<'a>> {
-        let both = self
+        let entries = self
             .0
             .iter()
-            .map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
+            .map(|(key, expected)| (*key, expected, other.0.get(key).map_or("", String::as_str)));
 
-        both.filter(|(_, had, has)| had != has).flat_map(|((row, subject), had, has)| {
-            let had: BTreeSet<_> = pairs(had).collect();
-            let has: BTreeSet<_> = pairs(has).collect();
-            let instead: BTreeMap<&str, &str> = has.difference(&had).copied().collect();
-            let lost = had.difference(&has);
+        // Most entries are equal as whole strings, and needn't be split into facts.
+        entries.filter(|(_, expected, actual)| expected != actual).flat_map(
+            |((row, subject), expected, actual)| {
+                let expected: BTreeSet<_> = pairs(expected).collect();
+                let actual: BTreeSet<_> = pairs(actual).collect();
+                let new_values: BTreeMap<&str, &str> =
+                    actual.difference(&expected).copied().collect();
+                let lost = expected.difference(&actual);
 
-            lost.map(|&(key, was)| Difference {
-                row,
-                subject,
-                property: Property::decode(key),
-                was,
-                is: instead.get(key).copied(),
-            })
-            .collect::<Vec<_>>()
-        })
+                lost.map(|&(key, was)| Difference {
+                    row,
+                    subject,
+                    property: Property::decode(key),
+                    was,
+                    is: new_values.get(key).copied(),
+                })
+                .collect::<Vec<_>>()
+            },
+        )
     }
 
     /// Formats a difference between the original and the restored container, for example `socket

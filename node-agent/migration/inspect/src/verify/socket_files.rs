@@ -95,30 +95,35 @@ pub(super) fn undelete(images: &Path, inodes: &BTreeSet<u64>) -> Result<(), Imag
 
 /// Makes the restored container's init process rename Unix socket files to the paths they had
 /// before the dump. Init is used because other processes may have changed their root directory.
-pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result<()> {
-    for fact in named(had) {
-        let Ok((bound, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init) else {
+pub(super) fn restore_paths(expected: &Snapshot, container: &Container) -> io::Result<()> {
+    for fact in named(expected) {
+        let Ok((restored_path, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init)
+        else {
             continue;
         };
-        if bound == fact.value {
+        if restored_path == fact.value {
             continue;
         }
 
-        let both = format!("{bound}\0{}\0", fact.value);
+        // Both arguments of rename(2) share one page, as consecutive C strings.
+        let both_paths = format!("{restored_path}\0{}\0", fact.value);
         // A backslash means that the path was escaped and can't be used verbatim.
-        if both.contains('\\') || both.len() as u64 > PAGE_BYTES {
+        if both_paths.contains('\\') || both_paths.len() as u64 > PAGE_BYTES {
             return Err(fact.malformed());
         }
 
         let rename = |session: &mut InjectionSession, page: u64| {
-            session.write(page, both.as_bytes())?;
-            session.syscall(libc::SYS_rename, [page, page + bound.len() as u64 + 1, 0, 0, 0, 0])
+            session.write(page, both_paths.as_bytes())?;
+            session.syscall(
+                libc::SYS_rename,
+                [page, page + restored_path.len() as u64 + 1, 0, 0, 0, 0],
+            )
         };
 
         inject_syscalls(container.init, |session| session.with_scratch_page(rename)).map_err(
             |error| {
                 io::Error::other(format!(
-                    "failed to rename socket {bound} to {:?}: {}",
+                    "failed to rename socket {restored_path} to {:?}: {}",
                     fact.value,
                     dray_process::error::chain(&error)
                 ))

@@ -23,20 +23,25 @@ const DISARMED: &str = "disarmed";
 /// Maximum delay between a timer's deadline and the expiration becoming readable.
 const TICK_DELAY_MAX: Duration = Duration::from_millis(2);
 
+/// Records whether a timerfd is disarmed or repeating, which are the states that CRIU gets wrong.
+/// `NEVER` is the zero time: no interval, or no time left.
 pub(super) fn record(
     fd: &OwnedFd,
     is_absolute: bool,
     (subject, side): (FactSubject, Side),
     into: &mut Snapshot,
 ) -> io::Result<()> {
-    let [interval, left] = timer::get(fd.as_fd())?;
+    let [interval, time_left] = timer::get(fd.as_fd())?;
+    // CRIU restores a relative one-shot timer correctly.
     if interval == NEVER && !is_absolute {
         return Ok(());
     }
 
+    // A timer that has just expired may not be readable yet, and would look disarmed. For a
+    // one-shot timer on the target, that only adds a fact, which the comparison ignores.
     let wait =
         if side == Side::Source || interval != NEVER { TICK_DELAY_MAX } else { Duration::ZERO };
-    if left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty() {
+    if time_left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty() {
         into.record(Row::Timers, subject, Property::TimerState, DISARMED);
     } else if interval != NEVER {
         into.record(Row::Timers, subject, Property::TimerState, REPEATING);

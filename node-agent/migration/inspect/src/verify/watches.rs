@@ -46,9 +46,10 @@ pub(super) fn record(
 }
 
 /// Corrects the watches that are on another inode. Call this in CRIU's `post-restore` hook.
-pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
+pub(super) fn restore(snapshot: &Snapshot, container: &Container) -> io::Result<()> {
+    // For each inotify descriptor, the inode that each watch number was on.
     let mut expected = BTreeMap::<FactSubject, BTreeMap<u64, u64>>::new();
-    for fact in had.facts(Row::Inodes).filter(|fact| fact.property == Property::WatchedInode) {
+    for fact in snapshot.facts(Row::Inodes).filter(|fact| fact.property == Property::WatchedInode) {
         let [number, inode] = fact.numbers()?;
         expected.entry(fact.subject).or_default().insert(number, inode);
     }
@@ -58,7 +59,7 @@ pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
         let pid = container.pid_of(subject)?;
         let fdinfo = ProcDir::of(pid)?.read(&format!("fdinfo/{fd}"))?;
         let restored: Vec<_> = fdinfo.lines().filter_map(Watch::parse).collect();
-        let last = restored.iter().map(|watch| watch.number).max().unwrap_or(0);
+        let highest_number = restored.iter().map(|watch| watch.number).max().unwrap_or(0);
 
         for watch in restored {
             if let Some(&inode) = inodes.get(&watch.number.unsigned_abs().into())
@@ -66,7 +67,8 @@ pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
             {
                 let queue = duplicate_fd(pidfd(pid)?, fd)?;
                 watch.move_to(inode, &queue, pid)?;
-                set_next_watch(queue.as_fd(), last.saturating_add(1))?;
+                // Moving the watch has rewound the kernel's counter of watch numbers.
+                set_next_watch(queue.as_fd(), highest_number.saturating_add(1))?;
                 // Removing a watch queues an event.
                 read_all_but(0, &queue.into())?;
             }

@@ -100,6 +100,8 @@ impl FileChecksums {
         parts.into_iter().try_fold(Ranges::new(), |all, part| Ok(all.union(&part?)))
     }
 
+    /// Returns the pages in `chunks` (ranges of page indices) that differ from the target's copy.
+    /// Reads through `mapped` if there is a mapping, and from `file` otherwise.
     fn compare_chunks(
         &self,
         file: &File,

@@ -63,31 +63,35 @@ impl Memfds {
     /// Finds the large memfds that the processes have open or mapped, and forgets the others. A
     /// memfd that this misses is left to CRIU.
     pub(super) fn discover(&mut self, pids: &[i32]) {
-        let mut large = BTreeMap::new();
+        let mut paths_by_id = BTreeMap::new();
         for path in pids.iter().flat_map(|pid| candidates(*pid)) {
             let Ok(file) = fs::metadata(&path) else { continue };
+            // `blocks` counts 512 bytes each. A known memfd is kept even if it has shrunk.
             if file.blocks() * 512 >= PRECOPIED_FILE_BYTES_MIN
                 || self.ids().any(|known| known == id(&file))
             {
-                large.entry(id(&file)).or_insert((file.blocks(), path));
+                paths_by_id.entry(id(&file)).or_insert((file.blocks(), path));
             }
         }
 
+        // Give the known memfds their current paths, and forget those that are gone.
         self.all.retain(|_, memfd| {
-            let Some((_, path)) = large.remove(&memfd.origin.id()) else { return false };
+            let Some((_, path)) = paths_by_id.remove(&memfd.origin.id()) else { return false };
             memfd.path = path;
             true
         });
 
-        let mut largest_first: Vec<_> = large.into_values().collect();
+        // The rest are new. Their number is limited, so prefer the largest.
+        let mut largest_first: Vec<_> = paths_by_id.into_values().collect();
         largest_first.sort_unstable_by(|one, other| other.cmp(one));
-        let new: Vec<_> = largest_first
+        let newly_found: Vec<_> = largest_first
             .into_iter()
             .filter_map(|(_, path)| Memfd::at(path, &self.mounts))
             .take(MEMFDS_MAX - self.all.len())
             .collect();
 
-        for memfd in new {
+        for memfd in newly_found {
+            // Numbers are never reused, so they can run out. Further memfds are then left to CRIU.
             if self.found < FIRST_MEMFD_NUMBER
                 && !self.ids().any(|known| known == memfd.origin.id())
             {
@@ -139,18 +143,19 @@ impl Memfds {
             .get_mut(&number)
             .ok_or(PageReadError::Memfd(io::ErrorKind::NotFound.into()))?;
 
-        let read =
+        let outcome =
             read_file_pages(&memfd.open().map_err(PageReadError::Memfd)?, pages, &mut |batch| {
                 for (offset, page) in batch.pages() {
                     memfd.sums.record(offset, page_checksum(page));
                 }
                 sink(batch)
             })?;
-        for offset in read.zero.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
+        // Zero pages never reach the callback above, so record them here.
+        for offset in outcome.zero.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
             memfd.sums.record(offset, zero_page_checksum());
         }
 
-        Ok(read)
+        Ok(outcome)
     }
 }
 

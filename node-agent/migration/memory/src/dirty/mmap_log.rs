@@ -51,11 +51,12 @@ impl MmapLog {
         }
     }
 
-    /// Returns `None` if a record may be missing.
+    /// Drains the ring buffers, and removes each file that was mapped from `undisturbed`. Returns
+    /// `None` if a record may be missing.
     fn read_records(&mut self) -> Option<()> {
         for ring in &mut self.rings {
             let before = ring.read_full().ok()?;
-            // A ring could be refilled as fast as it is read.
+            // Give up on a ring that is refilled as fast as it is read.
             let mut budget_bytes = 2 * RING_BYTES;
             while let Some(record) = ring.next_record() {
                 budget_bytes = budget_bytes.checked_sub(record.len())?;
@@ -71,6 +72,7 @@ impl MmapLog {
             }
         }
 
+        // A CPU that has come online since has no ring.
         if online_cpus().ok()? == self.cpus { Some(()) } else { None }
     }
 }

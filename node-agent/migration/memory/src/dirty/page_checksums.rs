@@ -52,6 +52,7 @@ impl PageChecksums {
 
         // If the process has exited, the next scan omits it.
         let Ok(read) = read else { return same };
+        // Zero pages never reach the callback above, so compare them here.
         for address in addresses(&read.zero) {
             if self.0.get(&address) == Some(&zero_page_checksum()) {
                 same.insert(Span::page(address));

@@ -84,8 +84,9 @@ impl Pagemap {
             }
         }
 
-        let changed = mappings.iter().filter(|span| present.within(**span).next().is_some());
-        for span in changed {
+        let with_private_pages =
+            mappings.iter().filter(|span| present.within(**span).next().is_some());
+        for span in with_private_pages {
             found.mappings.insert(*span);
         }
 
@@ -95,11 +96,11 @@ impl Pagemap {
 
     /// Adds the present and dirty pages of the address range `span` to `found`, and their page
     /// frame numbers (PFNs) to `frames`. A page is dirty if its soft-dirty bit is set or its PFN
-    /// has changed. Ranges that share a `before` cursor must be in ascending order.
+    /// has changed. Ranges that share a `previous_frames` cursor must be in ascending order.
     pub(super) fn scan_soft_dirty(
         &self,
         span: Span,
-        before: &mut FrameCursor<'_>,
+        previous_frames: &mut FrameCursor<'_>,
         frames: &mut PageFrames,
         found: &mut ScannedPages,
     ) -> io::Result<()> {
@@ -110,7 +111,7 @@ impl Pagemap {
 
             let page = Span::page(start);
             found.present.insert(page);
-            if entry.is_soft_dirty() || !before.was_in(start, entry.frame()) {
+            if entry.is_soft_dirty() || !previous_frames.was_in(start, entry.frame()) {
                 found.written.insert(page);
             }
 
@@ -118,10 +119,10 @@ impl Pagemap {
         })
     }
 
-    /// Adds the pages of `span` to `found`, without protecting any.
+    /// Adds the present, dirty and guard pages of `span` to `found`, without write-protecting any.
     ///
-    /// Among the file mappings `files`, a discarded page leaves a marker that looks like a clean
-    /// page in swap. So those count as dirty.
+    /// In the file mappings `files`, a discarded page leaves a marker that looks like a clean page
+    /// in swap. So all swapped pages there count as dirty.
     pub(super) fn scan_passively(
         &mut self,
         span: Span,
@@ -140,15 +141,16 @@ impl Pagemap {
         };
 
         scan.for_each(&self.file, span, &mut self.regions, |region| {
-            let is = |category| region.categories & category != 0;
-            if is(category::GUARD) {
+            let has_category = |category| region.categories & category != 0;
+            if has_category(category::GUARD) {
                 return found.guards.insert(region.span());
             }
 
             found.present.insert(region.span());
-            if is(category::WRITTEN) || !is(category::TRACKED) {
+            // A page whose writes aren't tracked may have changed at any time.
+            if has_category(category::WRITTEN) || !has_category(category::TRACKED) {
                 found.written.insert(region.span());
-            } else if is(category::SWAPPED) {
+            } else if has_category(category::SWAPPED) {
                 for pages in files.within(region.span()) {
                     found.written.insert(pages);
                 }
@@ -183,6 +185,7 @@ impl Pagemap {
 
         match done {
             Ok(()) => found.add(&present, &written),
+            // With `ALL_REGISTERED`, the kernel reports an unregistered mapping as `EPERM`.
             Err(cause) if cause.raw_os_error() == Some(libc::EPERM) => return Ok(false),
             Err(cause) => return Err(cause),
         }

@@ -159,14 +159,17 @@ enum PageKind {
 }
 
 impl PageReadOutcome {
+    /// Passes the pages of `span` that have content to `sink`, and notes each page's outcome in
+    /// `self`. `unread_and_files` holds the unreadable pages, and the file mappings, in which zero
+    /// pages count as content.
     fn deliver<E>(
         &mut self,
         span: Span,
         mut content: &[u8],
-        known: (&Ranges, &Ranges),
+        unread_and_files: (&Ranges, &Ranges),
         sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
     ) -> Result<(), PageReadError<E>> {
-        for (kind, run) in runs(span, content, known) {
+        for (kind, run) in runs(span, content, unread_and_files) {
             let (bytes, rest) = content.split_at(size(run.bytes()));
             content = rest;
             match kind {

@@ -39,31 +39,37 @@ struct Segment {
 
 impl SharedMemory {
     /// Picks the one process as part of whose memory each shared memory segment is migrated, and
-    /// adds the segment's mapping to that process's dirty-page scan result. Skips the inodes in
-    /// `taken`.
-    pub(super) fn assign_segments(&mut self, processes: &mut [ProcessScan], taken: &[u64]) {
-        let mut before = std::mem::take(&mut self.segments);
+    /// adds the segment's mapping to that process's dirty-page scan result. Skips
+    /// `precopied_inodes`, which are transferred as memfds.
+    pub(super) fn assign_segments(
+        &mut self,
+        processes: &mut [ProcessScan],
+        precopied_inodes: &[u64],
+    ) {
+        let mut previous_segments = std::mem::take(&mut self.segments);
         let mut processes: Vec<&mut ProcessScan> = processes.iter_mut().collect();
-        processes.sort_unstable_by_key(|found| found.process);
+        processes.sort_unstable_by_key(|scan| scan.process);
 
-        for found in processes {
+        for scan in processes {
             // If the mappings are unreadable, the process has exited or its shared memory is left
             // to CRIU.
             let maps =
-                bounded::read_to_string(format!("/proc/{}/maps", found.pid)).unwrap_or_default();
+                bounded::read_to_string(format!("/proc/{}/maps", scan.pid)).unwrap_or_default();
             for mapped in segments(&maps) {
-                if self.segments.contains_key(&mapped.id) || taken.contains(&mapped.id) {
+                if self.segments.contains_key(&mapped.id) || precopied_inodes.contains(&mapped.id) {
                     continue;
                 }
 
+                // The old checksums hold only if the target already has this process (it isn't
+                // `fresh`), with the segment at the same address.
                 let is_same = |known: &Segment| {
-                    !found.fresh && known.pid == found.pid && known.span == mapped.span
+                    !scan.fresh && known.pid == scan.pid && known.span == mapped.span
                 };
-                let known = before.remove(&mapped.id).filter(is_same);
+                let known = previous_segments.remove(&mapped.id).filter(is_same);
                 let sums = known.map(|known| known.sums).unwrap_or_default();
-                let segment = Segment { pid: found.pid, span: mapped.span, sums };
+                let segment = Segment { pid: scan.pid, span: mapped.span, sums };
                 if let Ok(true) = segment.is_transferable() {
-                    found.mappings.insert(segment.span);
+                    scan.mappings.insert(segment.span);
                     self.segments.insert(mapped.id, segment);
                 }
             }

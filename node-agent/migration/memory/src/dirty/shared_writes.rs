@@ -72,6 +72,7 @@ impl SharedWriteTracker {
     /// is impossible, or not worth it.
     pub fn start(file: &File, mappers: &[Mapper<'_>], log: &mut MmapLog) -> Option<Self> {
         let metadata = file.metadata().ok()?;
+        // `blocks` counts 512 bytes each.
         if !is_worth_tracking(metadata.blocks() * 512, mappers) {
             return None;
         }
@@ -83,13 +84,16 @@ impl SharedWriteTracker {
         }
 
         let inode = common_inode(mappings.iter().flat_map(|(_, vmas)| vmas), &metadata)?;
+        // Start watching for the other traces in the module's table: new mappings, and writes that
+        // bypass the mappings.
         log.watch(&metadata).ok()?;
         let attribute_events = mark(file).ok()?;
 
         let mut tracker =
             Self { mappings, inode, attribute_events, recent: RecentlyDirty::default() };
-        let all = Span::new(0, metadata.len().next_multiple_of(PAGE_BYTES));
-        tracker.note_direct_reads(&Ranges::from_iter([all]));
+        // A direct read that is already in flight may write anywhere, unseen by write protection.
+        let whole_file = Span::new(0, metadata.len().next_multiple_of(PAGE_BYTES));
+        tracker.note_direct_reads(&Ranges::from_iter([whole_file]));
         tracker.is_only_writer(file, log).ok()?.then_some(tracker)
     }
 
@@ -208,14 +212,16 @@ fn common_inode<'a>(vmas: impl Iterator<Item = &'a Vma>, file: &Metadata) -> Opt
     address
 }
 
+/// Returns the file offsets of the pages that a process has written through `vmas`. `flags` are for
+/// `PAGEMAP_SCAN`. Returns `None` if the scan fails, or the mappings have changed.
 fn written_by(pid: i32, vmas: &[Vma], flags: u64) -> Option<Ranges> {
     static SKIPS_TABLES: LazyLock<bool> = LazyLock::new(|| skips_missing_tables().unwrap_or(true));
 
-    let entries = category::PRESENT | category::SWAPPED;
-    let empty = PagemapScan {
-        category_inverted: entries,
-        category_mask: entries,
-        return_mask: entries,
+    let present_or_swapped = category::PRESENT | category::SWAPPED;
+    let empty_entries = PagemapScan {
+        category_inverted: present_or_swapped,
+        category_mask: present_or_swapped,
+        return_mask: present_or_swapped,
         ..PagemapScan::default()
     };
     let pagemap = File::open(format!("/proc/{pid}/pagemap")).ok()?;
@@ -223,13 +229,15 @@ fn written_by(pid: i32, vmas: &[Vma], flags: u64) -> Option<Ranges> {
 
     let mut written = Ranges::new();
     for vma in vmas {
-        let first = vma.offset_pages.checked_mul(PAGE_BYTES)?;
-        let offset = |address| first + (address - vma.start);
+        let file_offset = vma.offset_pages.checked_mul(PAGE_BYTES)?;
+        let offset = |address| file_offset + (address - vma.start);
         let mut add = |region: &PageRegion| {
             written.insert(Span::new(offset(region.start), offset(region.end)))
         };
+        // An empty page table entry has lost its write protection, and so counts as written. Older
+        // kernels skip those whose whole table was freed, so ask for them separately.
         if *SKIPS_TABLES {
-            empty.for_each(&pagemap, span_of(vma), &mut regions, &mut add).ok()?;
+            empty_entries.for_each(&pagemap, span_of(vma), &mut regions, &mut add).ok()?;
         }
         written_pages(flags).for_each(&pagemap, span_of(vma), &mut regions, add).ok()?;
     }

@@ -72,23 +72,25 @@ impl DirtyPageTracker {
     pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;
-        // The search would lengthen the freeze, and there is no time left to pre-copy what it
-        // finds.
+        // While frozen, search for memfds only if a known one has moved. The search would lengthen
+        // the freeze, and there is no time left to pre-copy what it finds.
         if self.with_files && !(frozen && self.memfds.are_current()) {
             self.memfds.discover(&pids);
         }
 
+        // Processes that share an address space, as after vfork(2), are left to CRIU.
         let sharing = sharing_address_space(&pids);
         pids.retain(|pid| !sharing.contains(pid));
-        let mut before = std::mem::take(&mut self.tracked);
-        let is_first = before.is_empty();
+        let mut previously_tracked = std::mem::take(&mut self.tracked);
+        let is_first = previously_tracked.is_empty();
         let previous_pids: Vec<u32> =
-            before.values().map(|tracked| tracked.identity.process).collect();
+            previously_tracked.values().map(|tracked| tracked.identity.process).collect();
         let mut scan = MemoryScan::default();
 
-        let known: Vec<_> = pids.into_iter().map(|pid| (pid, before.remove(&pid))).collect();
+        let known: Vec<_> =
+            pids.into_iter().map(|pid| (pid, previously_tracked.remove(&pid))).collect();
         let scan_one = |(pid, known)| (pid, self.scan_process(pid, known, frozen));
-        // A running container needs its CPUs.
+        // Scan in parallel only while frozen, because a running container needs its CPUs.
         let results = if frozen {
             map_in_parallel(known, scan_one)
         } else {
@@ -108,18 +110,22 @@ impl DirtyPageTracker {
             }
         }
 
+        // Wait for the direct reads that the first scan has met. Otherwise the next scans would
+        // have to recheck all memory.
         if is_first {
             wait_for_reads(self.tracked.values_mut().map(|tracked| &mut tracked.recent));
         }
 
         let in_memory = self.memfds.ids().filter(|[device, _]| is_shared_memory(*device));
-        let taken: Vec<u64> = in_memory.map(|[_, inode]| inode).collect();
-        self.shared.assign_segments(&mut scan.processes, &taken);
+        let precopied_inodes: Vec<u64> = in_memory.map(|[_, inode]| inode).collect();
+        self.shared.assign_segments(&mut scan.processes, &precopied_inodes);
         scan.is_exact = frozen;
 
-        let here = |process: u32| scan.processes.iter().any(|found| found.process == process);
+        // Report the processes of earlier scans that this one lacks. They accumulate until
+        // `compare` completes a scan.
+        let is_in_scan = |process: u32| scan.processes.iter().any(|found| found.process == process);
         self.exited.extend(previous_pids);
-        self.exited.retain(|number| !here(*number));
+        self.exited.retain(|number| !is_in_scan(*number));
         scan.exited.clone_from(&self.exited);
 
         Ok(scan)
@@ -196,6 +202,8 @@ impl DirtyPageTracker {
         }
     }
 
+    /// Scans one process, and returns its new tracking state with the result. `known` is its state
+    /// from the previous scan. Returns `None` if its memory is left to CRIU.
     fn scan_process(
         &self,
         pid: i32,
@@ -203,6 +211,8 @@ impl DirtyPageTracker {
         frozen: bool,
     ) -> io::Result<Option<(TrackedProcess, ProcessScan)>> {
         let Some(identity) = ProcessIdentity::read(pid)? else { return Ok(None) };
+        // After an exec or a reuse of the PID, tracking starts over. A process is `fresh` until a
+        // completed scan has reported it.
         let known = known.filter(|known| known.identity == identity);
         let fresh = known.as_ref().is_none_or(|known| !known.is_reported);
         let mut tracked = known.unwrap_or_else(|| TrackedProcess::new(identity));
@@ -214,6 +224,7 @@ impl DirtyPageTracker {
             tracked.scan_file_mappings(pid, &mut found)?;
         }
 
+        // These pages can change without being marked dirty, so `compare` must checksum them.
         tracked.unmarked =
             tracked.unmarked.union(&tracked.recent.pages_to_recheck(started)).union(&tracked.files);
         let written = found.written.union(&tracked.pending_dirty.intersect(&found.present));

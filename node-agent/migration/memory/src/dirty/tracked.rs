@@ -84,6 +84,7 @@ impl TrackedProcess {
 
     /// Scans the process's memory and rearms dirty tracking. Returns `None` if the memory must be
     /// left to CRIU.
+    /// `fresh` means that no completed scan has reported the process yet.
     pub(super) fn scan(
         &mut self,
         engine: DirtyTracking,
@@ -92,6 +93,8 @@ impl TrackedProcess {
         frozen: bool,
     ) -> io::Result<Option<ScannedPages>> {
         match engine {
+            // A frozen process can't run the syscall that creates a userfaultfd. Without one, all
+            // of its present pages count as dirty.
             DirtyTracking::WriteProtect if frozen || self.ensure_userfaultfd(pid) => {
                 self.scan_protected(pid).map(Some)
             }
@@ -129,15 +132,16 @@ impl TrackedProcess {
         mappings: &[Span],
         frozen: bool,
     ) -> io::Result<ScannedPages> {
+        // A frozen process writes nothing more, so its bits needn't be cleared.
         if frozen {
             return self.read_soft_dirty(pid, mappings);
         }
 
         let stopped = with_threads_stopped(pid, || {
             // Another process in the same memory could still write.
-            let is_still = is_alone_in_memory(pid).unwrap_or(false);
+            let has_no_other_writer = is_alone_in_memory(pid).unwrap_or(false);
             let found = self.read_soft_dirty(pid, mappings)?;
-            if is_still {
+            if has_no_other_writer {
                 entries::clear(pid)?;
             }
             Ok(found)
@@ -188,6 +192,8 @@ impl TrackedProcess {
             return Ok(true);
         }
 
+        // The mapping isn't tracked yet. Register it, report all of its pages as dirty, and protect
+        // them for the next scan.
         let registered = self.register(span);
         let mapping = Ranges::from_iter([span]);
         if self.unregistrable.intersect(&mapping) == mapping {
@@ -216,8 +222,8 @@ impl TrackedProcess {
                     // The mapping's type is unsupported, or it is registered with another
                     // userfaultfd.
                     Some(libc::EINVAL | libc::EBUSY) => self.unregistrable.insert(span),
-                    // The address space has gone, in an exec that has left the process its
-                    // identity.
+                    // An exec that didn't change the process's `ProcessIdentity` has replaced the
+                    // address space. Drop the userfaultfd, so that the next scan creates a new one.
                     Some(libc::ESRCH | libc::ENOMEM) => self.protection = None,
                     _ => {}
                 }

@@ -18,6 +18,8 @@ pub(super) fn is_dump_scan(scan: &PagemapScan) -> bool {
 
 /// Runs a pagemap scan of `span`, skipping the ranges that are excluded from CRIU's dump. Returns
 /// at most `capacity` page regions and the address at which the scan stopped.
+/// `scan` is the kernel's scan: it fills the given regions, and returns how many and where it
+/// stopped.
 pub(super) fn scan_excluding(
     span: Span,
     capacity: usize,
@@ -25,23 +27,23 @@ pub(super) fn scan_excluding(
     mut scan: impl FnMut(Span, &mut [PageRegion]) -> io::Result<(usize, u64)>,
 ) -> io::Result<(Vec<PageRegion>, u64)> {
     let mut regions = Vec::new();
-    for gap in Ranges::from_iter([span]).subtract(excluded).iter() {
-        let mut at = gap.start;
-        while at < gap.end {
-            let found = regions.len();
-            if found == capacity {
+    for included in Ranges::from_iter([span]).subtract(excluded).iter() {
+        let mut at = included.start;
+        while at < included.end {
+            let filled = regions.len();
+            if filled == capacity {
                 return Ok((regions, at));
             }
 
-            let rest = Span { start: at, end: gap.end };
+            let rest = Span { start: at, end: included.end };
             // Allocate at most one region per page. CRIU's buffer is larger than needed, and
             // zeroing that much would take longer than the scan.
-            let most = usize::try_from(rest.bytes() / PAGE_BYTES)
-                .map_or(capacity, |pages| capacity.min(found + pages));
-            regions.resize(most, PageRegion::default());
+            let max_regions = usize::try_from(rest.bytes() / PAGE_BYTES)
+                .map_or(capacity, |pages| capacity.min(filled + pages));
+            regions.resize(max_regions, PageRegion::default());
 
-            let (more, end) = scan(rest, &mut regions[found..])?;
-            regions.truncate(found + more);
+            let (added, end) = scan(rest, &mut regions[filled..])?;
+            regions.truncate(filled + added);
             if end <= at {
                 return Err(io::Error::other("PAGEMAP_SCAN made no progress"));
             }

@@ -212,8 +212,8 @@ impl Supervisor {
         }
 
         let fd = i32::try_from(call.arguments[0]).map_err(io::Error::other)?;
-        // Only a pagemap is scanned, and CRIU can't have opened another without an intercepted
-        // `openat`.
+        // A scan can reuse the cached pagemap: CRIU scans nothing but pagemaps, and can't have
+        // opened another under this number without an `openat`, which clears the cache.
         let is_scan = i64::from(call.number) == libc::SYS_ioctl;
         if let Some(known) = self.pagemap.take().filter(|known| is_scan && known.fd == fd) {
             return Ok(Some(known));
@@ -227,26 +227,29 @@ impl Supervisor {
             .transpose()
     }
 
+    /// Emulates CRIU's `PAGEMAP_SCAN` ioctl, so that it finds no pages in the `excluded` ranges.
+    /// Leaves the call to the kernel if it has another purpose, or covers nothing that is excluded.
     fn handle_scan(
         &self,
         call: &InterceptedSyscall,
         pagemap: &File,
         excluded: &Ranges,
     ) -> io::Result<SyscallReply> {
-        let at = call.arguments[2];
-        let mut words = [0; 96];
-        self.criu.memory.read_exact_at(&mut words, at)?;
+        let request_address = call.arguments[2];
+        // The size of the ioctl's argument, `struct pm_scan_arg`.
+        let mut request = [0; 96];
+        self.criu.memory.read_exact_at(&mut request, request_address)?;
 
-        let mut scan = PagemapScan::decode(&words);
+        let mut scan = PagemapScan::decode(&request);
         let span = Span { start: scan.start, end: scan.end };
         if !is_dump_scan(&scan) || excluded.within(span).next().is_none() {
             return Ok(SyscallReply::Continue);
         }
 
         let capacity = usize::try_from(scan.vec_len).map_err(io::Error::other)?;
-        let kernel =
+        let scan_in_kernel =
             |span: Span, regions: &mut [PageRegion]| scan.run(pagemap.as_fd(), span, regions);
-        let (regions, walk_end) = scan_excluding(span, capacity, excluded, kernel)?;
+        let (regions, walk_end) = scan_excluding(span, capacity, excluded, scan_in_kernel)?;
         scan.walk_end = walk_end;
 
         self.write(
@@ -254,7 +257,7 @@ impl Supervisor {
             scan.vec,
             &regions.iter().flat_map(|region| region.encode()).collect::<Vec<u8>>(),
         )?;
-        self.write(call, at, &scan.encode())?;
+        self.write(call, request_address, &scan.encode())?;
 
         Ok(SyscallReply::Returns(regions.len() as i64))
     }

@@ -99,24 +99,31 @@ impl RestoredProcess {
     ) -> Result<Attached, AttachError> {
         let maps = bounded::read_to_string(format!("/proc/{}/maps", self.pid))
             .map_err(self.step("read the mappings"))?;
-        let memory: Ranges = private_anonymous(&maps).into_iter().collect();
+        let anonymous: Ranges = private_anonymous(&maps).into_iter().collect();
         let shared = segments(&maps).into_iter().map(|segment| segment.span);
-        let unregistered: Ranges = shared.chain(private_file_mappings(&maps)).collect();
-        let pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
+        let shared_or_file: Ranges = shared.chain(private_file_mappings(&maps)).collect();
+        let stored_pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
 
-        if let Some(lost) = pages.subtract(&memory).subtract(&unregistered).iter().next() {
+        if let Some(unmapped) =
+            stored_pages.subtract(&anonymous).subtract(&shared_or_file).iter().next()
+        {
             return Err(AttachError::NotMapped {
                 process: self.container_pid,
-                address: lost.start,
+                address: unmapped.start,
             });
         }
 
         let fd = inject_syscalls(self.pid, |session| new_uffd(session, device));
         let fd = fd.map_err(|cause| AttachError::Inject { process: self.container_pid, cause })?;
-        let excluded = stored.excluded.intersect(&memory);
+        // `excluded` is the memory that was left out of CRIU's dump, for the pager to fill.
+        let excluded = stored.excluded.intersect(&anonymous);
         let uffd = Uffd::new(fd).map_err(self.step("enable the userfaultfd events"))?;
-        let (registered, others) = self.register(&uffd, &excluded, &stored.pages)?;
-        let eager = self.present(&excluded)?.union(&others).union(&pages.intersect(&unregistered));
+        let (registered, unsupported) = self.register(&uffd, &excluded, &stored.pages)?;
+        // These pages will never fault: they exist already, or their mapping isn't registered.
+        let eager = self
+            .present(&excluded)?
+            .union(&unsupported)
+            .union(&stored_pages.intersect(&shared_or_file));
         Ok(Attached { uffd, registered, eager })
     }
 
@@ -144,21 +151,21 @@ impl RestoredProcess {
         excluded: &Ranges,
         stored: &Extents,
     ) -> Result<(Ranges, Ranges), AttachError> {
-        let mut ours = Ranges::new();
-        let mut others = Ranges::new();
+        let mut registered = Ranges::new();
+        let mut unsupported = Ranges::new();
         for span in excluded.iter().filter(|span| stored.within(*span).next().is_some()) {
             match uffd.register(span) {
-                Ok(()) => ours.insert(span),
+                Ok(()) => registered.insert(span),
                 Err(cause) if cause.raw_os_error() == Some(libc::EINVAL) => {
                     for extent in stored.within(span) {
-                        others.insert(extent.span);
+                        unsupported.insert(extent.span);
                     }
                 }
                 Err(cause) => return Err(self.step("register the memory")(cause)),
             }
         }
 
-        Ok((ours, others))
+        Ok((registered, unsupported))
     }
 
     /// Returns the pages in `ranges` that are already present in the process.
@@ -178,6 +185,7 @@ impl RestoredProcess {
     ) -> Result<(), AttachError> {
         for start in (present.start..present.end).step_by(WRITE_CHUNK_BYTES) {
             let piece = Span { start, end: present.end.min(start + WRITE_CHUNK_BYTES as u64) };
+            // Pages that the store doesn't have are zero pages, and are overwritten too.
             let mut content = vec![0_u8; usize::try_from(piece.bytes()).unwrap_or_default()];
             for extent in stored.within(piece) {
                 let at = usize::try_from(extent.span.start - start).unwrap_or_default();

@@ -72,8 +72,9 @@ impl<'a> Fetcher<'a> {
         store: &UnsealedStore,
         extents: &[Extent],
     ) -> Result<(), ServeError> {
-        let lacks = |fetcher: &Self, extent: &Extent| fetcher.present(*extent) != [*extent];
-        while extents.iter().any(|extent| lacks(self, extent)) {
+        let is_incomplete = |fetcher: &Self, extent: &Extent| fetcher.present(*extent) != [*extent];
+        while extents.iter().any(|extent| is_incomplete(self, extent)) {
+            // Requests are repeated in each pass, because a lost connection forgets them.
             for extent in extents.iter() {
                 self.request_urgent(*extent);
             }
@@ -95,9 +96,9 @@ impl<'a> Fetcher<'a> {
     /// pages to the page store, and requests more. Returns the received pages by their addresses on
     /// the source node.
     pub(super) fn receive(&mut self, store: &UnsealedStore) -> Result<Vec<Span>, ServeError> {
-        while let Some(number) = self.receive_connection() {
+        while let Some(raw_fd) = self.receive_connection() {
             self.disconnect();
-            self.connection = Some(PagerConnection::new(adopt(number)));
+            self.connection = Some(PagerConnection::new(adopt(raw_fd)));
         }
 
         let mut received = Vec::new();
@@ -106,6 +107,7 @@ impl<'a> Fetcher<'a> {
             match connection.recv_response(&mut buffer) {
                 Ok(Some(response)) => received.extend(self.store(store, response)?),
                 Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => break,
+                // A broken connection isn't fatal, because the agent connects again.
                 Ok(None) | Err(_) => self.disconnect(),
             }
         }
@@ -126,6 +128,8 @@ impl<'a> Fetcher<'a> {
         (length == bytes.len()).then(|| RawFd::from_ne_bytes(bytes))
     }
 
+    /// Writes the pages of a response to the page store, as far as they are still absent. Returns
+    /// the addresses that the response covers, or `None` if it has no pages.
     fn store(
         &mut self,
         store: &UnsealedStore,
@@ -136,18 +140,20 @@ impl<'a> Fetcher<'a> {
                 (process, Span { start: address, end: address + bytes.len() as u64 }, bytes)
             }
             PageResponse::Zero { process, pages } => (process, pages, &[][..]),
+            // The source no longer matters once all pages have arrived.
             PageResponse::Lost { .. } if self.absent.is_empty() => return Ok(None),
             PageResponse::Lost { reason } => return Err(ServeError::Lost(reason.to_owned())),
         };
 
         for extent in self.absent.arrived(process, pages) {
             let from = size(extent.span.start - pages.start);
-            let kept = match bytes.get(from..from + size(extent.span.bytes())) {
+            let stored = match bytes.get(from..from + size(extent.span.bytes())) {
                 Some(part) => store.write(extent.offset, part),
-                // Zero the slot, because it may have held another page.
+                // A `Zero` response has no bytes. Zero the slot, because it may have held another
+                // page.
                 None => store.discard(extent.offset, size(extent.span.bytes())),
             };
-            kept.map_err(ServeError::Store)?;
+            stored.map_err(ServeError::Store)?;
         }
 
         Ok(Some(pages))

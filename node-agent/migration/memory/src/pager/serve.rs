@@ -156,6 +156,7 @@ impl<'a> FaultServer<'a> {
         let started = Instant::now();
         loop {
             self.clients.retain(|client| !client.gone && !client.space.is_filled());
+            // The kernel sends no event when a process exits, so look for that before each wait.
             if self.clients.is_empty() || (pause != PollTimeout::None && self.all_exited()) {
                 return Ok(self.stats);
             }
@@ -165,12 +166,14 @@ impl<'a> FaultServer<'a> {
 
             self.needs_retry = false;
             self.poll_events(pause)?;
-            let resolved = self.handle_faults()?;
-            let filled = self.fill_fetched()? || self.fill_some()?;
+            let resolved_all_faults = self.handle_faults()?;
+            let made_progress = self.fill_fetched()? || self.fill_some()?;
 
+            // Go on at once while all goes well. Wait long only if nothing can be done until more
+            // pages arrive from the source node.
             pause = match (
-                resolved && filled,
-                filled || self.needs_retry || !self.fetcher.has_absent_pages(),
+                resolved_all_faults && made_progress,
+                made_progress || self.needs_retry || !self.fetcher.has_absent_pages(),
             ) {
                 (true, _) => PollTimeout::None,
                 (false, true) => PollTimeout::Short,
@@ -202,15 +205,18 @@ impl<'a> FaultServer<'a> {
         Ok(all)
     }
 
-    /// Handles one page fault. Returns false if it must be retried.
+    /// Handles one page fault in the address space `self.clients[at]`. Returns false if it must be
+    /// retried.
     fn handle_fault(&mut self, at: usize, address: u64) -> Result<bool, ServeError> {
         let client = &self.clients[at];
         let page = Span::page(address);
         let outcome = match client.space.fault_action(address) {
             FaultAction::Copy(extent) => {
-                let parts = self.fetcher.present(extent);
+                // `extent` includes the faulting page's neighbors. In a post-copy migration, some
+                // of these pages may still be on the source node.
+                let arrived = self.fetcher.present(extent);
                 let Some(extent) =
-                    parts.into_iter().find(|part| !part.within(page).span.is_empty())
+                    arrived.into_iter().find(|part| !part.within(page).span.is_empty())
                 else {
                     self.fetcher.request_urgent(extent);
                     return Ok(false);

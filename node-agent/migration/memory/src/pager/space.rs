@@ -146,6 +146,7 @@ impl AddressSpace {
                 let moved = self.take(from).into_iter();
                 let missing =
                     moved.map(|extent| Extent { span: shift(extent.span), ..extent }).collect();
+                // Every remap is queued. It is applied below if its destination is already free.
                 self.deferred.push(DeferredRemap { at: shift(from), missing });
             }
         }

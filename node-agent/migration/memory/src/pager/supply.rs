@@ -133,6 +133,7 @@ impl PagerConnection {
     ) -> io::Result<Option<PageResponse<'a>>> {
         buffer.resize(HEADER_BYTES + SUPPLY_BYTES_MAX, 0);
         let length = self.receive(buffer)?;
+        // A closed connection reads as an empty message.
         let Some((header, bytes)) = buffer[..length].split_first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
         };
@@ -140,6 +141,7 @@ impl PagerConnection {
         let [kind, process, start, end] = numbers(header);
         let process = number(process)?;
         let pages = Span { start, end };
+        // The numbers are those that `send_response` writes.
         match kind {
             0 if pages.bytes() == bytes.len() as u64 => {
                 Ok(Some(PageResponse::Pages { process, address: start, bytes }))

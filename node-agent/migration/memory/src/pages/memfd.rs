@@ -124,9 +124,12 @@ impl IncomingMemfd {
         Ok(Self { origin, file, allocated: Ranges::new(), allocator: Allocator { pid, requests } })
     }
 
+    /// Writes `bytes` to the range `pages` of the file. Pages that are new are allocated by the
+    /// child process first.
     pub(super) fn write(&mut self, pages: Span, bytes: &[u8]) -> io::Result<()> {
-        let known: Ranges = self.allocated.within(pages).collect();
-        for new in Ranges::from_iter([pages]).subtract(&known).iter() {
+        let already_allocated: Ranges = self.allocated.within(pages).collect();
+        for new in Ranges::from_iter([pages]).subtract(&already_allocated).iter() {
+            // The allocator answers with one byte. If it can't allocate, it exits or is killed.
             let requests = &mut self.allocator.requests;
             let request = [new.start, new.bytes()].map(u64::to_ne_bytes);
             requests
@@ -143,6 +146,7 @@ impl IncomingMemfd {
 
         self.allocated.insert(pages);
         match self.origin.huge_page_bytes() {
+            // The file has ordinary pages.
             0 => self.file.write_all_at(bytes, pages.start),
             page_bytes => write_huge_pages(self.file.as_fd(), page_bytes, pages.start, bytes),
         }

@@ -164,6 +164,8 @@ fn encode(memory_bytes: u64, processes: &BTreeMap<u32, StoredProcess>) -> Vec<u6
     numbers
 }
 
+/// Parses the index. Returns the store's in-memory capacity in bytes, and the pages of each
+/// process.
 fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, ProcessPages>), &'static str> {
     let (numbers, []) = bytes.as_chunks::<8>() else { return Err("length is not a multiple of 8") };
     let mut numbers = numbers.iter().map(|number| u64::from_le_bytes(*number));
@@ -176,29 +178,29 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, ProcessPages>), &'static s
     let mut processes = BTreeMap::new();
     for _ in 0..next()? {
         let process = u32::try_from(next()?).map_err(|_| "PID out of range")?;
-        let spans = next()?;
-        let missing = next()?;
-        let extents = next()?;
-        let mut taken = ProcessPages::default();
-        for _ in 0..spans {
-            taken.excluded.insert(span(next()?, next()?)?);
+        let excluded_count = next()?;
+        let missing_count = next()?;
+        let extent_count = next()?;
+        let mut stored = ProcessPages::default();
+        for _ in 0..excluded_count {
+            stored.excluded.insert(span(next()?, next()?)?);
         }
 
-        for _ in 0..missing {
-            taken.missing.insert(span(next()?, next()?)?);
+        for _ in 0..missing_count {
+            stored.missing.insert(span(next()?, next()?)?);
         }
 
-        let mut behind = 0;
-        for _ in 0..extents {
+        let mut previous_end = 0;
+        for _ in 0..extent_count {
             let extent = Extent { span: span(next()?, next()?)?, offset: next()? };
-            if extent.span.start < behind {
+            if extent.span.start < previous_end {
                 return Err("extents overlap");
             }
-            behind = extent.span.end;
-            taken.pages.insert(extent);
+            previous_end = extent.span.end;
+            stored.pages.insert(extent);
         }
 
-        processes.insert(process, taken);
+        processes.insert(process, stored);
     }
 
     if numbers.next().is_some() { Err("trailing data") } else { Ok((memory_bytes, processes)) }

@@ -65,6 +65,7 @@ impl SlotAllocator {
             bytes += length;
         }
 
+        // Free space at the end shrinks the store instead of being listed.
         if offset + bytes == self.end {
             self.end = offset;
         } else {

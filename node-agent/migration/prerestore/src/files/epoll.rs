@@ -19,7 +19,9 @@ struct Watch {
 }
 
 impl Epoll {
-    /// Walks the kernel's tree, because only that says which file a watch's number once stood for.
+    /// Reads the watches of an epoll instance. Fails if a watch's descriptor has since been closed
+    /// or reused for another file, because the copy adds each watch by that descriptor. Only the
+    /// kernel's red-black tree of watches shows which file was meant.
     pub(super) fn read(raw: &RawFile<'_>) -> Result<Self> {
         let table = &raw.survey.tables[&raw.process.id];
         let root = raw.file.follow("private_data", "eventpoll")?.get("rbr.rb_root.rb_node")?;
@@ -27,6 +29,7 @@ impl Epoll {
         let mut watches = Vec::new();
         let mut nodes: Vec<u64> = vec![root];
         while let Some(node) = nodes.pop() {
+            // A null pointer is a missing child, or an empty tree.
             if node == 0 {
                 continue;
             }
@@ -34,9 +37,10 @@ impl Epoll {
             nodes.extend([item.get::<u64>("rbn.rb_left")?, item.get("rbn.rb_right")?]);
 
             let fd = item.get("ffd.fd")?;
-            let file = raw.survey.ids.get(&item.get("ffd.file")?);
+            let watched_file = raw.survey.ids.get(&item.get("ffd.file")?);
             let is_current =
-                table.get(&fd).is_some_and(|descriptor| Some(&descriptor.file) == file);
+                table.get(&fd).is_some_and(|descriptor| Some(&descriptor.file) == watched_file);
+            // A descriptor has at most one current watch, which also bounds the walk.
             require(is_current && watches.len() < table.len(), Unsupported::EpollWatch)?;
             watches.push(Watch {
                 fd,

@@ -61,7 +61,9 @@ enum Role {
 }
 
 impl InetSocket {
+    /// Reads a TCP or UDP socket. Fails if it is in a state that the copy can't recreate.
     pub(super) fn read(socket: &RawSocket, raw: &RawFile<'_>) -> Result<Self> {
+        /// `RCV_SHUTDOWN | SEND_SHUTDOWN`, which the kernel sets when a connection ends.
         const BOTH_WAYS: u8 = 0b11;
 
         let sock = &socket.sock;
@@ -73,8 +75,10 @@ impl InetSocket {
         let role = match (socket.kind, socket.state) {
             (libc::SOCK_DGRAM, state) => Role::Udp { peer: (state == ESTABLISHED).then_some(peer) },
             (_, CLOSED) if sock.get::<u8>("sk_shutdown")? == BOTH_WAYS => {
-                // The socket has given up its port, but still shows it.
+                // The socket has given up its port, but getsockname(2) still shows this one.
                 local.set_port(u16::from_be(socket.read_as("inet_sock")?.get("inet_sport")?));
+                // Port zero marks a socket that never had a connection. The copy recreates an error
+                // by resetting the connection, so such a socket must have no error pending.
                 if tcp::was_refused(socket)? {
                     peer.set_port(0);
                 }
@@ -87,13 +91,16 @@ impl InetSocket {
             _ => Role::Connection(Connection::read(socket, &fd, [local, peer], raw.survey)?),
         };
 
-        // A finished connection fails each write with `EPIPE` anyway.
-        let keeps_error = matches!(
+        // Of the pending errors, only a reset can be recreated. `EPIPE` needn't be, because a
+        // finished connection fails each write with it anyway.
+        let can_restore_error = matches!(
             (&role, error),
             (_, 0) | (Role::Finished { .. }, libc::ECONNRESET | libc::EPIPE)
         );
-        require(keeps_error, Unsupported::SocketFeature("sk_err"))?;
+        require(can_restore_error, Unsupported::SocketFeature("sk_err"))?;
 
+        // Only an open connection can be restored with queued data. A listener must have no
+        // connections that wait for accept(2).
         let mut needs_buffers = socket.has_chosen_buffers()?;
         match &role {
             Role::Connection(connection) => needs_buffers |= connection.is_busy(),
@@ -122,6 +129,8 @@ impl InetSocket {
         }
     }
 
+    /// Creates the socket as `fd`, without letting it send to its peer. [`Self::activate`]
+    /// completes it. `spare_fd` is the lowest free descriptor.
     pub(super) fn create(&self, fd: i32, spare_fd: i32, script: &mut Script) -> Result<()> {
         let family = if self.local.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
         let kind = if matches!(self.role, Role::Udp { .. }) {
@@ -134,18 +143,22 @@ impl InetSocket {
         self.settings.set_options(fd, |option| !SET_LAST.contains(&option), script)?;
 
         if let Role::Connection(connection) = &self.role {
+            // The buffers are as large as possible for now, so that the queued data fits.
             resize_buffers(fd, self.buffers.map(|_| [BUFFER_BYTES_MAX; 2]), script)?;
             connection.repair(fd, self.local, script)?;
 
-            // A peer inside the task may resume first, and must not find more room than there was.
+            // The receive buffer gets its real size at once. A peer inside the task may resume
+            // first, and must not find more space than there was.
             let sizes = self.buffers.map(|[_, receive_bytes]| [BUFFER_BYTES_MAX, receive_bytes]);
             return resize_buffers(fd, sizes, script);
         }
 
         if let Role::Finished { peer, is_reset } = self.role {
+            // Port zero means that there never was a connection.
             if peer.port() != 0 {
                 tcp::reset(fd, [self.local, peer], spare_fd, script)?;
             }
+            // Reading `SO_ERROR` clears the `ECONNRESET` that the reset has left.
             if !is_reset {
                 call!(script, getsockopt(fd, libc::SOL_SOCKET, libc::SO_ERROR, [0_u32], [4_u32]));
             }
@@ -154,6 +167,7 @@ impl InetSocket {
             return Ok(());
         }
 
+        // A socket that was never bound has neither a port nor an address.
         if self.local.port() != 0 || !self.local.ip().is_unspecified() {
             self.bind(fd, script)?;
         }
@@ -196,8 +210,8 @@ impl InetSocket {
     }
 }
 
-/// Refuses IP options, multicast groups, programs that choose a listener, kTLS and TCP
-/// authentication.
+/// Refuses IP options, multicast groups, BPF programs that choose a listener, corked UDP data, TCP
+/// authentication, kTLS and urgent data.
 pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     let inet = socket.read_as("inet_sock")?;
     require_unset(&inet, &["mc_list"])?;

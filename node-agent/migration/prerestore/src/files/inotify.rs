@@ -102,24 +102,26 @@ fn watched_inode(mark: &KernelStruct) -> io::Result<KernelStruct> {
     }
 }
 
-/// Finds an inode's path in the container, where any directory above it may be the root of a mount.
+/// Finds an inode's path in the container. `mounts` are the container's mount points.
 fn find(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf> {
-    let number: u64 = inode.get("i_ino")?;
+    let inode_number: u64 = inode.get("i_ino")?;
     let device = stat_device(inode.follow("i_sb", "super_block")?.get("s_dev")?);
     let names = names_of(inode)?;
 
     for mount in [Path::new("/")].into_iter().chain(mounts.iter().map(PathBuf::as_path)) {
-        if !root.metadata(mount).is_ok_and(|top| top.dev() == device) {
+        if !root.metadata(mount).is_ok_and(|mount_root| mount_root.dev() == device) {
             continue;
         }
 
+        // `names` is the path within the file system, of which the mount may show only a
+        // subdirectory. So try each suffix of it below the mount point.
         for skipped in 0..=names.len() {
             let mut path = mount.to_owned();
             path.extend(&names[skipped..]);
             if is_allowed(&path)
                 && root
                     .metadata(&path)
-                    .is_ok_and(|found| [found.dev(), found.ino()] == [device, number])
+                    .is_ok_and(|found| [found.dev(), found.ino()] == [device, inode_number])
             {
                 return Ok(path);
             }

@@ -55,11 +55,14 @@ impl Pipe {
         !self.data.is_empty()
     }
 
+    /// Creates the pipe with its unread data, and returns its parked ends. A standard stream exists
+    /// already, as one of `streams`.
     pub(super) fn create(&self, streams: &[Place], tables: &mut Tables<'_>) -> Result<Ends> {
         let ends = match self.stream {
             Some(stream) => {
                 let end = *streams.get(stream).ok_or(Error::Invalid("stream"))?;
                 require(!self.has_data(), Error::Invalid("stream"))?;
+                // The shim has the other end, so the container's one end stands for both.
                 Ends { reader: end, writer: end }
             }
             None => {

@@ -74,6 +74,7 @@ pub(crate) fn read(
     };
     let mut may_have_locks = false;
     for Found { file, pipe, may_be_locked } in found.into_iter().flatten() {
+        // Each end reports its pipe, but only a readable one shows the data, so that one wins.
         if let Some((inode, pipe)) = pipe
             && (pipe.has_data() || !files.pipes.contains_key(&inode))
         {
@@ -92,10 +93,13 @@ pub(crate) fn read(
 }
 
 impl RawFile<'_> {
+    /// Classifies the file, and fails if its kind isn't supported. This has no effect on the file,
+    /// so it is safe while the container runs.
     fn kind(&self) -> Result<Kind> {
         let file_type = self.inode.get::<u32>("i_mode")? & libc::S_IFMT;
-        let is_usable = self.flags()? & libc::O_PATH == 0;
-        if is_usable && file_type == libc::S_IFSOCK {
+        // An `O_PATH` descriptor only names a file, whatever the file's type.
+        let allows_io = self.flags()? & libc::O_PATH == 0;
+        if allows_io && file_type == libc::S_IFSOCK {
             let socket = RawSocket::read(&self.file)?;
             match socket.family {
                 libc::AF_UNIX => unix::check_features(&socket)?,
@@ -111,7 +115,11 @@ impl RawFile<'_> {
             .resolver
             .resolve(key, || self.process.proc_path(format_args!("fd/{}", self.fd)))?;
 
-        let name = match &linked {
+        // Pipes and anonymous inodes are recognized by the text of their link in `/proc`. For files
+        // with a path, the text stays empty, which selects the last case below.
+        let link_text = match &linked {
+            // Only the description that memfd_create(2) returns is writable without the kernel
+            // counting it as a writer.
             Linked::Unnamed(file) if file.directory.is_none() && self.is_uncounted_writer()? => {
                 return Ok(Kind::Plain(Object::Memfd(file.inode())));
             }
@@ -120,20 +128,23 @@ impl RawFile<'_> {
                     && self.process.threads[0].handle.is_linkable(self.fd)?;
                 return Ok(Kind::Plain(Object::Unnamed { inode: file.inode(), is_linkable }));
             }
-            Linked::Other(name) if is_usable => name.to_str().unwrap_or_default(),
+            Linked::Other(link_text) if allows_io => link_text.to_str().unwrap_or_default(),
             _ => "",
         };
 
-        Ok(match name {
+        Ok(match link_text {
             "anon_inode:inotify" => Kind::Plain(Object::Inotify(Inotify::read(self)?)),
             "anon_inode:[pidfd]" => Kind::Plain(Object::Pidfd(
-                self.pidfd_process()?.ok_or(Unsupported::File(name.into()))?,
+                self.pidfd_process()?.ok_or(Unsupported::File(link_text.into()))?,
             )),
             "anon_inode:[eventpoll]" => Kind::Epoll,
             "anon_inode:[eventfd]" => Kind::Event(EventKind::Counter),
             "anon_inode:[signalfd]" => Kind::Event(EventKind::Signals),
             "anon_inode:[timerfd]" => Kind::Event(EventKind::Timer),
-            _ if name.starts_with("pipe:") && self.flags()? & libc::O_DIRECT == 0 => Kind::Pipe,
+            // A pipe in packet mode (`O_DIRECT`) is refused below, as it has no path.
+            _ if link_text.starts_with("pipe:") && self.flags()? & libc::O_DIRECT == 0 => {
+                Kind::Pipe
+            }
             _ => {
                 let file = linked.named()?;
                 // A position in a directory may mean another entry on the target.
@@ -144,6 +155,8 @@ impl RawFile<'_> {
         })
     }
 
+    /// Reads the state of one open file, and counts its size against the limit for the frozen
+    /// state.
     fn read(&self) -> Result<Found> {
         let mut pipe = None;
         let mut position = 0;
@@ -201,8 +214,11 @@ impl RawFile<'_> {
         Ok(pid.and_then(|pid| self.survey.container.by_pid(pid)).map(|process| process.id))
     }
 
+    /// Returns who gets the file's `SIGIO`, or `None` if the task has set neither an owner nor a
+    /// signal.
     fn recipient(&self) -> Result<Option<SignalRecipient>> {
-        // Since Linux 6.12, this is a pointer that stays null until it is needed.
+        // Since Linux 6.12, `f_owner` is a pointer that stays null until it is needed. Reading
+        // `f_owner.pid` then fails.
         let is_used = match self.file.is_set("f_owner.pid") {
             Ok(has_owner) => has_owner || self.file.is_set("f_owner.signum")?,
             Err(_) => self.file.is_set("f_owner")?,
@@ -215,6 +231,7 @@ impl RawFile<'_> {
             io_signals(self.duplicate()?.as_fd())?;
         let mut recipient =
             SignalRecipient { kind: kind.unsigned_abs(), process: 0, users: [0; 2], signal };
+        // Zero means that the file has no owner, as after `F_SETSIG` alone.
         if pid != 0 {
             let Survey { container, spec, .. } = self.survey;
             recipient.process = container.by_pid(pid).ok_or(Unsupported::Signal(libc::SIGIO))?.id;

@@ -35,10 +35,12 @@ impl Segment {
         Ok(())
     }
 
+    /// Encodes the segment as an IP packet, for a raw socket.
     fn packet(&self) -> Result<Vec<u8>> {
         const TCP: u8 = 6;
         const TCP_BYTES: u8 = 20;
-        /// The kernel fills in the length and the checksum.
+        /// The IP headers up to their addresses. For IPv4, the kernel fills in the length and the
+        /// checksum.
         const IPV4_HEADER: &[u8] = &[0x45, 0, 0, 0, 0, 0, 0, 0, u8::MAX, TCP, 0, 0];
         const IPV6_HEADER: &[u8] = &[0x60, 0, 0, 0, 0, TCP_BYTES, TCP, u8::MAX];
 
@@ -55,11 +57,14 @@ impl Segment {
 
         let mut tcp = [self.from.port(), self.to.port()].map(u16::to_be_bytes).concat();
         tcp.extend([self.sequence, self.acknowledged].map(u32::to_be_bytes).concat());
+        // The header's length is counted in 32-bit words, in the upper four bits.
         tcp.extend([TCP_BYTES << 2, self.flags]);
         tcp.extend(self.window.to_be_bytes());
+        // The checksum also covers a pseudo-header of addresses, protocol and length.
         tcp.extend(
             checksum(&[&addresses[..], &[0, TCP, 0, TCP_BYTES], &tcp].concat()).to_be_bytes(),
         );
+        // The urgent pointer is unused.
         tcp.extend([0, 0]);
 
         Ok([header, &addresses, &tcp].concat())

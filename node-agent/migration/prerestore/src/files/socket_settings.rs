@@ -19,11 +19,14 @@ pub(super) struct Settings {
 }
 
 impl Settings {
+    /// Reads a socket's owner and options. Fails if only a privileged process could set one of
+    /// them. `fd` is the agent's duplicate of the socket.
     pub(super) fn read(socket: &RawSocket, fd: &OwnedFd, raw: &RawFile<'_>) -> Result<Self> {
         let RawSocket { sock, family, kind, protocol, state } = socket;
+        // Queued errors and the counter of `MSG_ZEROCOPY` sends can't be restored.
         require_unset(sock, &["sk_error_queue.qlen", "sk_zckey"])?;
 
-        // Peeking would move the offset.
+        // Queues are read by peeking, which would move an offset set with `SO_PEEK_OFF`.
         require(
             sock.get::<u32>("sk_peek_off")?.cast_signed() < 0,
             Unsupported::SocketFeature("sk_peek_off"),
@@ -38,6 +41,7 @@ impl Settings {
             listens: *state == LISTENING || may_listen_later,
         };
 
+        // A server may have thousands of connections, whose options are mostly the same.
         let options = if *protocol == IPPROTO_TCP && *state == ESTABLISHED {
             raw.survey.option_cache.options(&handle, socket)?
         } else {

@@ -91,22 +91,28 @@ impl<'a> Survey<'a> {
         }
     }
 
+    /// Reads the descriptor table of a process, and numbers the open files that no earlier process
+    /// has.
     fn add(&mut self, process: &'a Process) -> Result<()> {
         // Bounds the copy of a descriptor table to 32 MiB, at eight bytes per entry.
         const TABLE_SIZE_MAX: usize = 1 << 22;
 
-        let raw = process.file_table()?;
-        let size = raw.get("max_fds")?;
+        let fdtable = process.file_table()?;
+        let size = fdtable.get("max_fds")?;
         require(size <= TABLE_SIZE_MAX, Unsupported::Size)?;
-        let addresses = words(&read_kernel(raw.get("fd")?, size * 8)?);
-        let on_exec = read_kernel(raw.get("close_on_exec")?, usize::div_ceil(size, 8))?;
+        let addresses = words(&read_kernel(fdtable.get("fd")?, size * 8)?);
+        let close_on_exec_bits =
+            read_kernel(fdtable.get("close_on_exec")?, usize::div_ceil(size, 8))?;
 
         let mut table = Table::new();
         for (fd, (index, address)) in (0..).zip(addresses.into_iter().enumerate()) {
+            // The descriptor isn't open.
             if address == 0 {
                 continue;
             }
 
+            // A file that is seen for the first time gets the next ID, which is its index in
+            // `homes`.
             let file = *self.ids.entry(address).or_insert(self.homes.len());
             if file == self.homes.len() {
                 self.homes.push(Home { process, fd, address });
@@ -114,7 +120,10 @@ impl<'a> Survey<'a> {
 
             table.insert(
                 fd,
-                Descriptor { file, closes_on_exec: on_exec[index / 8] >> (index % 8) & 1 == 1 },
+                Descriptor {
+                    file,
+                    closes_on_exec: close_on_exec_bits[index / 8] >> (index % 8) & 1 == 1,
+                },
             );
         }
 

@@ -40,11 +40,11 @@ struct ProcessTable {
 }
 
 impl<'a> Tables<'a> {
-    /// The tables start empty, except for the descriptors that init has `held`. Those must be
-    /// parked first.
+    /// Models the copy's descriptor tables, which must become the `wanted` ones. They start empty,
+    /// except for the descriptors that init has `held`. The caller must park those first.
     pub(super) fn new(
         wanted: &BTreeMap<Id, Table>,
-        files: usize,
+        file_count: usize,
         held: impl Iterator<Item = i32>,
         script: &'a mut Script,
     ) -> Result<Self> {
@@ -53,7 +53,8 @@ impl<'a> Tables<'a> {
         for (&process, descriptors) in wanted {
             let table = processes.entry(process).or_default();
             for (&fd, descriptor) in descriptors {
-                // Files are numbered in the order in which they appear.
+                // Files are numbered in the order in which they appear, so a new one has the next
+                // number. Its first descriptor is its home, where it will be created.
                 require(fd >= 0 && descriptor.file <= homes.len(), Error::Invalid("descriptor"))?;
                 if descriptor.file == homes.len() {
                     homes.push(Place { process, fd });
@@ -68,7 +69,7 @@ impl<'a> Tables<'a> {
             }
         }
 
-        require(homes.len() == files, Error::Invalid("number of files"))?;
+        require(homes.len() == file_count, Error::Invalid("number of files"))?;
 
         processes.entry(INIT).or_default().open.extend(held);
         Ok(Self { script, processes, homes })

@@ -83,6 +83,8 @@ enum Fin {
 }
 
 impl Connection {
+    /// Reads an open or closing connection with its queued data. `fd` is the agent's duplicate of
+    /// the socket.
     pub(super) fn read(
         socket: &RawSocket,
         fd: &OwnedFd,
@@ -98,23 +100,28 @@ impl Connection {
         let (has_own_fin, has_peer_fin) = match state {
             ESTABLISHED => (false, false),
             FIN_WAIT_1 | FIN_WAIT_2 => (true, false),
+            // Replaying the peer's FIN takes an IPv4 option. See `receive_fin`.
             CLOSE_WAIT | LAST_ACK | CLOSING if peer.ip().to_canonical().is_ipv4() => {
                 (state != CLOSE_WAIT, true)
             }
             _ => return Err(Unsupported::TcpState(state).into()),
         };
 
-        let next: u32 = tcp.get("rcv_nxt")?;
+        let next_expected: u32 = tcp.get("rcv_nxt")?;
         let incoming = Incoming {
-            end: next.wrapping_sub(has_peer_fin.into()),
-            unread: if next == tcp.get::<u32>("copied_seq")? {
+            // A FIN takes up one sequence number.
+            end: next_expected.wrapping_sub(has_peer_fin.into()),
+            unread: if next_expected == tcp.get::<u32>("copied_seq")? {
                 ByteBuf::new()
             } else {
                 unread_bytes(fd)?.into()
             },
             has_fin: has_peer_fin,
+            // The lowest bit is `RCV_SHUTDOWN`.
             is_shut_down: socket.sock.get::<u8>("sk_shutdown")? & 1 != 0,
         };
+        // These are the fields of `struct tcp_repair_window`. They are clamped, because the kernel
+        // checks them against each other and against the connection before its FIN.
         let window = [
             earlier(tcp.get("snd_wl1")?, incoming.end),
             tcp.get("snd_wnd")?,
@@ -125,11 +132,12 @@ impl Connection {
         ];
         let outgoing = Outgoing::read(&tcp, fd, has_own_fin)?;
 
-        // A packet that was already on its way would make these readings disagree.
+        // A packet that arrived while the queues were read would make them disagree with the
+        // sequence numbers.
         if !incoming.unread.is_empty() || !outgoing.is_empty() {
-            let again = socket.read_as("tcp_sock")?;
+            let reread = socket.read_as("tcp_sock")?;
             for member in ["rcv_nxt", "snd_una"] {
-                require(again.bytes(member)? == tcp.bytes(member)?, Unsupported::TcpState(state))?;
+                require(reread.bytes(member)? == tcp.bytes(member)?, Unsupported::TcpState(state))?;
             }
         }
         Ok(Self { peer, negotiated: Negotiated::read(&tcp, fd)?, window, incoming, outgoing })
@@ -166,6 +174,8 @@ impl Connection {
         Ok(())
     }
 
+    /// Takes a connection from [`Self::repair`] out of repair mode, and replays its outgoing data
+    /// and its FINs. `spare_fd` is the lowest free descriptor.
     pub(super) fn resume(
         &self,
         fd: i32,
@@ -179,6 +189,7 @@ impl Connection {
             self.receive_fin(fd, local, spare_fd, script)?;
         }
 
+        // In repair mode, data and a FIN are queued as if they had been sent already.
         if !outgoing.unacknowledged.is_empty() || outgoing.fin == Fin::Sent {
             set(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
             send(fd, &outgoing.unacknowledged, script);
@@ -187,26 +198,30 @@ impl Connection {
             call!(script, shutdown(fd, libc::SHUT_WR));
         }
 
-        // The answer to a probe restarts a transfer, and an idle connection needs none.
+        // The peer's answer to a window probe restarts a transfer. An idle connection needs none.
         set(
             fd,
             TCP_REPAIR,
             [if outgoing.is_empty() { REPAIR_OFF } else { REPAIR_OFF_WITH_PROBE }],
             script,
         );
+        // What the original hadn't sent yet is now sent the ordinary way.
         send(fd, &outgoing.unsent, script);
         if outgoing.fin == Fin::Queued {
             call!(script, shutdown(fd, libc::SHUT_WR));
         }
 
+        // Without a FIN, the task itself has shut down the receiving side.
         if incoming.is_shut_down && !incoming.has_fin {
             call!(script, shutdown(fd, libc::SHUT_RD));
         }
         Ok(())
     }
 
-    /// The socket must not acknowledge the FIN, because a peer that is gone would reset it. So for
-    /// that time it has a source route (RFC 791) that leads nowhere.
+    /// Replays the peer's FIN, by sending the socket a forged segment.
+    ///
+    /// The socket's ACK must not get out, because a peer that is gone would answer with a reset. So
+    /// meanwhile the socket has a source route (RFC 791) that leads nowhere.
     fn receive_fin(
         &self,
         fd: i32,
@@ -214,6 +229,7 @@ impl Connection {
         spare_fd: i32,
         script: &mut Script,
     ) -> Result<()> {
+        /// The IP option for a strict source route via 240.0.0.1, padded to eight bytes.
         const VIA_RESERVED_ADDRESS: &[u8] = &[137, 7, 4, 240, 0, 0, 1, 0];
 
         let set_route = |route: &[u8], script: &mut Script| {
@@ -221,6 +237,7 @@ impl Connection {
             // This also drops the cached route.
             set_flag(fd, (libc::SOL_SOCKET, libc::SO_DONTROUTE), !route.is_empty(), script);
         };
+        // RFC 7323 limits the scale to 14.
         let scale = self.negotiated.window_scales.map_or(0, |[peer, _]| peer.min(14));
         let fin = Segment {
             from: self.peer,
@@ -228,11 +245,13 @@ impl Connection {
             sequence: self.incoming.end,
             acknowledged: self.outgoing.start,
             flags: FIN_AND_ACK,
+            // `self.window[1]` is `snd_wnd`, the window that the peer has last announced.
             window: u16::try_from(self.window[1] >> scale).unwrap_or(u16::MAX),
         };
 
         set_route(VIA_RESERVED_ADDRESS, script);
-        // A duplicate is acknowledged at once, which cancels the delayed ACK.
+        // The FIN is sent twice. The duplicate is acknowledged at once, which cancels the delayed
+        // ACK that would otherwise leave after the route is back.
         fin.send(2, spare_fd, script)?;
         set_route(&[], script);
         Ok(())
@@ -354,10 +373,11 @@ fn connect_in_repair(fd: i32, addresses: [SocketAddr; 2], script: &mut Script) {
     call!(script, connect(fd, &peer[..], peer.len()));
 }
 
-/// Reads the last `length` bytes that the task has written. Only this needs the original in repair
-/// mode.
+/// Reads the last `length` bytes that the task has written. This is the only step that puts the
+/// original socket into repair mode.
 fn send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
-    /// The first segment may be partly acknowledged.
+    /// The queue's first segment may be partly acknowledged, so peeking can return up to this much
+    /// more than `length`.
     const SEGMENT_BYTES_MAX: usize = 64 << 10;
     if length == 0 {
         return Ok(Vec::new());
@@ -365,6 +385,7 @@ fn send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
 
     let set =
         |option, value: u32| options::set(fd.as_fd(), (IPPROTO_TCP, option), &value.to_ne_bytes());
+    // Repair mode overwrites `SO_REUSEADDR`, so that is put back too, even if peeking fails.
     let reuses_address = socket_reuseaddr(fd)?;
     set(TCP_REPAIR, REPAIR_ON)?;
     set(TCP_REPAIR_QUEUE, SEND_QUEUE)?;

@@ -119,8 +119,10 @@ pub(super) fn check_connections(files: &[OpenFile]) -> Result<()> {
 }
 
 impl UnixSocket {
+    /// Reads a Unix socket with its unread messages.
     pub(super) fn read(socket: &RawSocket, raw: &RawFile<'_>) -> Result<Self> {
         let unix = socket.read_as("unix_sock")?;
+        // A pending error, descriptors in flight and out-of-band data can't be restored.
         require_unset(&socket.sock, &["sk_err"])?;
         require_unset(&unix, &["scm_stat.nr_fds"])?;
         if unix.has("oob_skb") {
@@ -137,6 +139,7 @@ impl UnixSocket {
         } else if unix.is_set("peer")? {
             Role::Connected(Link { peer: peer(&unix, raw)?, maker: Actor::read(socket, &fd, raw)? })
         } else {
+            // The copy refills the queue by sending to the socket's address.
             require(queue.is_empty() || address.is_some(), Unsupported::UnixMessage)?;
             let file = address
                 .as_ref()
@@ -165,7 +168,8 @@ impl UnixSocket {
         matches!(self.role, Role::Connected(_) | Role::Client { .. })
     }
 
-    /// Creates and settles the socket, and its peer.
+    /// Creates the socket and puts it at its descriptors. One end of a connection also creates the
+    /// other.
     pub(super) fn create(
         &self,
         id: FileId,
@@ -180,18 +184,20 @@ impl UnixSocket {
                 Ok(())
             }
             Role::Unconnected { file, listener } => {
-                if let Some((actor, _)) = listener {
-                    actor.visit(tables.script);
+                // Clients see the process and the user that called listen(2) in `SO_PEERCRED`.
+                if let Some((creator, _)) = listener {
+                    creator.visit(tables.script);
                 }
 
                 let place = self.open(tables);
                 self.bind(place.fd, *file, tables.script);
-                if let Some((actor, backlog)) = listener {
-                    actor.identity.assume(tables.script);
+                if let Some((creator, backlog)) = listener {
+                    creator.identity.assume(tables.script);
                     call!(tables.script, listen(place.fd, *backlog));
                     Identity::ROOT.assume(tables.script);
                 }
 
+                // Unread messages are sent again, from a temporary socket.
                 if let Some(address) = &self.address
                     && !self.queue.is_empty()
                 {
@@ -264,8 +270,11 @@ impl<'a> End<'a> {
         Some(Self { id, socket, link })
     }
 
+    /// Infers from the addresses whether the connection came from socketpair(2), or from connect(2)
+    /// and accept(2). Fails if neither can recreate it.
     fn origin(self, files: &'a [OpenFile]) -> Result<Origin<'a>> {
         let Some(peer) = self.link.peer else {
+            // The other end is closed. A pair can stand in, but gives this end no address.
             require(self.socket.address.is_none(), Unsupported::UnixConnection)?;
             return Ok(Origin::Pair { peer: None });
         };
@@ -275,6 +284,7 @@ impl<'a> End<'a> {
             Unsupported::UnixConnection,
         )?;
 
+        // An accepted socket has its listener's address. A pair has none, and one creator.
         let (address, server, client) = match (&self.socket.address, &peer.socket.address) {
             (None, None) if self.link.maker == peer.link.maker => {
                 return Ok(Origin::Pair { peer: Some(peer) });
@@ -284,6 +294,7 @@ impl<'a> End<'a> {
             _ => return Err(Unsupported::UnixConnection.into()),
         };
 
+        // The listener must still exist. The client's peer credentials name who created it.
         let listener = files.iter().position(|file| match &file.object {
             Object::Unix(socket) => socket.listens_at(address, &client.link.maker),
             _ => false,
@@ -296,6 +307,8 @@ impl<'a> End<'a> {
         })
     }
 
+    /// Creates both ends of the connection with their unread messages, and puts them at their
+    /// descriptors. An end that the task has closed is closed again.
     fn create(self, files: &[OpenFile], tables: &mut Tables<'_>) -> Result<()> {
         let (ends, places) = match self.origin(files)? {
             Origin::Pair { peer } => ([Some(self), peer], self.create_pair(tables)),
@@ -305,9 +318,10 @@ impl<'a> End<'a> {
             }
         };
 
-        for (end, other) in ends.iter().zip(places.iter().rev()) {
+        // What an end has yet to read is sent from the opposite one.
+        for (end, opposite_place) in ends.iter().zip(places.iter().rev()) {
             if let Some(end) = end {
-                end.socket.queue.restore(*other, tables.script);
+                end.socket.queue.restore(*opposite_place, tables.script);
             }
         }
 
@@ -343,14 +357,16 @@ impl<'a> End<'a> {
 }
 
 impl Actor {
-    /// Fails if the process has exited, since `SO_PEERCRED` would name whichever took its place.
+    /// Reads the process and the user that the socket's `SO_PEERCRED` names. Fails if that process
+    /// has exited, since the copy's socket would name whichever process created it instead.
     fn read(socket: &RawSocket, fd: &OwnedFd, raw: &RawFile<'_>) -> Result<Self> {
         const PEER_CREDENTIALS: (i32, i32) = (libc::SOL_SOCKET, libc::SO_PEERCRED);
 
         require(socket.sock.is_set("sk_peer_cred")?, Unsupported::UnixConnection)?;
 
-        // After CRIU's restore, a BPF program may answer in the kernel's place. It rejects a short
-        // buffer, and has the container's own IDs.
+        // The kernel fills a short buffer with just the host PID. After a restore by CRIU, a BPF
+        // program may answer in its place. That rejects a short buffer, and returns the IDs as the
+        // container sees them.
         let mut pid = [0; 4];
         if sys::get(fd.as_fd(), PEER_CREDENTIALS, &mut pid).is_err() {
             let mut stored = [[0; 4]; 3];

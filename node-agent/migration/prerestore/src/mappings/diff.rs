@@ -46,39 +46,45 @@ impl AddressSpace {
         Self { inherited: self.spans(), ..self.clone() }
     }
 
+    /// Plans the changes that give this address space the `vdso` and the `mappings`, which are
+    /// sorted by address.
     pub(crate) fn diff(&self, vdso: &[Span], mappings: &[Mapping]) -> Diff {
         let mut kept = Ranges::new();
         let mut inherited = Ranges::new();
         let mut additions = Vec::new();
 
+        // Each new mapping keeps its overlap with one old mapping, and is extended from there.
         for (index, new) in mappings.iter().enumerate() {
             let Some(old) = self.origin_of(new, mappings[..index].last()) else {
                 additions.push(Change::Map(new.clone()));
                 continue;
             };
 
-            let piece = old.span.intersect(new.span);
-            kept.insert(piece);
-            if self.inherited.contains(piece.start) {
+            let overlap = old.span.intersect(new.span);
+            kept.insert(overlap);
+            if self.inherited.contains(overlap.start) {
                 inherited.insert(new.span);
             }
 
             if old.flags != new.flags {
-                additions.push(Change::Protect(piece, new.flags & PROTECTION));
+                additions.push(Change::Protect(overlap, new.flags & PROTECTION));
             }
-            if piece.end < new.span.end {
-                additions.push(Change::Grow(piece, new.span.end));
+            if overlap.end < new.span.end {
+                additions.push(Change::Grow(overlap, new.span.end));
             }
-            if new.span.start < piece.start {
+            // mremap(2) can't grow downward, but the kernel joins this new part to the old one.
+            if new.span.start < overlap.start {
                 additions.push(Change::Map(Mapping {
-                    span: Span { end: piece.start, ..new.span },
+                    span: Span { end: overlap.start, ..new.span },
                     ..new.clone()
                 }));
             }
         }
 
+        // Unmapping comes first, to free the addresses for the rest.
         let mut changes: Vec<_> = self.spans().subtract(&kept).iter().map(Change::Unmap).collect();
-        // A zombie has none, and its copy passes its own on to its session.
+        // A zombie has no vDSO. Its copy keeps the one it has, because the other members of its
+        // session are forked from it.
         let vdso = if vdso.is_empty() { &self.vdso } else { vdso };
         if self.vdso != vdso {
             changes.push(Change::MoveVdso { from: self.vdso.clone(), to: vdso.to_vec() });

@@ -19,17 +19,20 @@ use crate::{INIT, Id, files, system_v, unnamed};
 /// itself.
 const ADMIN_CAPABILITIES: u64 = 1 << 12 | 1 << 21;
 
-/// Runs the readers that a running container doesn't notice, for their errors.
+/// Fails if a running container has something that pre-restore doesn't support. This runs the
+/// readers that the container can't notice, and discards what they read.
 pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()> {
     let sandbox = &spec.sandbox;
-    let is_ordinary = !sandbox.filters.is_empty()
+    // The copy needs a seccomp filter that denies rseq(2), whose registrations aren't restored.
+    let is_confined = !sandbox.filters.is_empty()
         && !sandbox.allows_rseq
         && sandbox.capabilities & ADMIN_CAPABILITIES == 0;
-    require(is_ordinary, Unsupported::Sandbox)?;
+    require(is_confined, Unsupported::Sandbox)?;
 
     let resolver = Resolver::new(spec);
     for process in container.0.values() {
-        // An `exec` command ends before the freeze.
+        // Besides init, only an `exec` command has its parent outside the container. It ends before
+        // the freeze, so the error is one that doesn't rule out pre-restore.
         require(process.parent != 0 || process.id == INIT, Unsupported::Unsettled)?;
         for ring in Listing::read(process.pid, &resolver)?.complete()?.aio_rings {
             AioContext::read(process, ring)?;
@@ -38,16 +41,18 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
         Settings::read(process, &resolver)?;
         ThreadState::read(&process.threads[0], process, spec)?;
     }
-    // Zombies are left to the freeze. They are short-lived, and each newer child would look like
-    // one.
+    // Zombies are checked only in the freeze. They are short-lived, and in a running container each
+    // child that is newer than the list of processes would look like one.
     groups(container, &[])?;
     system_v::Unclaimed::read(container.init()?)?;
     Namespaces::read(container.init()?, &spec.container.mounts)?;
 
-    let mapped = resolver.unnamed_files();
+    // So far the resolver has seen only mappings, and `files::check` adds the open files. Mapped
+    // memfds are pre-copied. All other files without a name must be small.
+    let mapped_files = resolver.unnamed_files();
     files::check(container, &resolver)?;
     for (inode, file) in resolver.unnamed_files() {
-        if file.directory.is_some() || !mapped.contains_key(&inode) {
+        if file.directory.is_some() || !mapped_files.contains_key(&inode) {
             unnamed::check(&file, spec)?;
         }
     }

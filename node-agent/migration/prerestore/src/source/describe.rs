@@ -42,6 +42,8 @@ impl Describer {
         })
     }
 
+    /// Reads the state of one frozen container. Fails if its processes or threads have changed
+    /// since they were stopped.
     pub(super) fn read(
         &mut self,
         follower: &Follower,
@@ -56,27 +58,28 @@ impl Describer {
 
         let processes = self.read_processes(follower, scan, threads)?;
         let zombies = zombies(container, follower.namespace)?;
-        let mut late = Vec::new();
+        let mut late_mappings = Vec::new();
         for (id, listing) in listings {
-            late.extend(listing.late.iter().map(|mapping| (container.0[id].pid, mapping)));
+            late_mappings.extend(listing.late.iter().map(|mapping| (container.0[id].pid, mapping)));
         }
 
         let mut state = State {
             processes,
             clocks: Clocks::of(init.pid)?,
+            // Only several processes can share pages that their copies don't.
             anonymous_bytes: match container.0.len() {
                 1 => None,
                 _ => Some(anonymous_bytes(init.pid, &spec.container.freezer)?),
             },
             namespaces: Namespaces::read(init, &spec.container.mounts)?,
-            segments: self.segments.claim(&late, spec)?,
+            segments: self.segments.claim(&late_mappings, spec)?,
             groups: groups(container, &zombies)?,
             zombies: zombies
                 .iter()
                 .map(|zombie| resolver.budget.charge(Zombie::read(zombie, spec)?))
                 .collect::<Result<_>>()?,
             files: files::read(container, resolver, &self.loopback)?,
-            // These list what the resolver has found above.
+            // These three must come last: they list the files that the resolver has seen so far.
             shared_memory: shared_memory(resolver)?,
             small_files: small_files(follower, resolver)?,
             transferred_files: resolver.transferred_files(),
@@ -84,7 +87,7 @@ impl Describer {
         state.complete_connects();
 
         // Even a frozen process can be killed, and then its structs may have been freed while they
-        // were read.
+        // were read. A process that still has its address space hasn't exited.
         for process in container.0.values() {
             let mm = process.threads[0].handle.read()?.get::<u64>("mm")?;
             require(mm == process.task().get::<u64>("mm")?, Unsupported::Unsettled)?;
@@ -96,6 +99,8 @@ impl Describer {
         self.segments.ensure_empty()
     }
 
+    /// Reads the state of each process and its threads, in parallel. Each part is charged to the
+    /// budget that limits the size of the state.
     fn read_processes(
         &self,
         follower: &Follower,
@@ -103,7 +108,7 @@ impl Describer {
         stopped: &StoppedThreads,
     ) -> Result<BTreeMap<Id, ProcessState>> {
         let ContainerScan { container, listings, resolver } = scan;
-        let host = Clocks::of_host()?;
+        let host_clocks = Clocks::of_host()?;
         let kernel_vdso = vdso_image()?;
 
         let states = map_in_parallel(container.0.values(), |process| {
@@ -116,7 +121,7 @@ impl Describer {
                 .aio_rings
                 .iter()
                 .map(|ring| resolver.budget.charge(AioContext::read(process, *ring)?));
-            let threads = read_threads(process, stopped, resolver, host)?;
+            let threads = read_threads(process, stopped, resolver, host_clocks)?;
             let positions = threads.iter().map(|(_, registers)| registers.instruction_pointer());
             let vdso = if self.replaces_vdso {
                 Some(Proxy::read(process.pid, listing, positions)?)

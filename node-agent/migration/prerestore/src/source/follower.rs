@@ -39,12 +39,12 @@ pub(super) struct ContainerScan {
 }
 
 impl Follower {
-    /// Fails for most containers that the freeze would find [`Unsupported`]. This has no effect on
-    /// them.
+    /// Prepares to follow a running container. Fails for most containers that the freeze would find
+    /// [`Unsupported`]. The check has no effect on the container.
     pub(super) fn new(spec: SourceSpec) -> Result<Self> {
         const ATTEMPTS: usize = 3;
 
-        let source = Self {
+        let follower = Self {
             namespace: PidNamespace::of(spec.container.init)?,
             spec: Arc::new(spec),
             originals: BTreeMap::new(),
@@ -52,29 +52,33 @@ impl Follower {
             shared: SharedFiles::default(),
         };
 
-        // What changes while it is read can look like anything, but hardly the same each time.
+        // A container that changes while it is read can fail the check for any reason, but hardly
+        // for the same one each time. So only a reason that every attempt gives counts.
         let mut reasons = Vec::new();
         while reasons.len() < ATTEMPTS {
-            match check(&source.running_container()?, &source.spec) {
+            match check(&follower.running_container()?, &follower.spec) {
                 Err(Error::Unsupported(reason)) if reason != Unsupported::Unsettled => {
                     reasons.push(reason)
                 }
+                // This node's kernel lacks a feature, which another attempt wouldn't change.
                 Err(Error::Os(cause)) if cause.kind() == ErrorKind::Unsupported => {
                     return Err(cause.into());
                 }
-                _ => return Ok(source),
+                // The check has passed, or was inconclusive and leaves the decision to the freeze.
+                _ => return Ok(follower),
             }
         }
         reasons.dedup();
         match &reasons[..] {
             [reason] => Err(reason.clone().into()),
-            _ => Ok(source),
+            _ => Ok(follower),
         }
     }
 
-    /// Scans the running container. Returns at most how many bytes of memory the next round sends.
+    /// Scans the running container. Returns an upper bound for the bytes of memory that the next
+    /// round sends.
     pub(super) fn scan(&mut self) -> Result<u64> {
-        let is_first = self.originals.is_empty();
+        let is_first_scan = self.originals.is_empty();
         let container = self.running_container()?;
         let resolver = Resolver::new(&self.spec);
 
@@ -84,9 +88,10 @@ impl Follower {
                 self.originals.insert(process.id, original);
             }
         }
-        if is_first {
+        // Direct I/O that began before the tracking did can still write to pages unnoticed.
+        if is_first_scan {
             WriteTracker::wait_for_direct_reads(
-                self.originals.values_mut().map(|one| &mut one.tracker),
+                self.originals.values_mut().map(|original| &mut original.tracker),
             );
         }
 
@@ -94,9 +99,9 @@ impl Follower {
         self.shared.find(&resolver);
         self.shared.compare_running(&self.originals);
 
-        let private =
+        let private_bytes =
             self.originals.iter().map(|(id, original)| original.unsent_bytes(self.mirrors.get(id)));
-        Ok(private.sum::<u64>() + self.shared.unsent_bytes())
+        Ok(private_bytes.sum::<u64>() + self.shared.unsent_bytes())
     }
 
     /// Scans the frozen container. If it is thawed again, the rounds can go on.
@@ -112,6 +117,7 @@ impl Follower {
             map_in_parallel(self.take_originals(&container), |(process, mut original)| {
                 (process.id, original.scan_frozen(process, &resolver), original)
             });
+        // Errors are returned only at the end, so that no process loses its dirty tracking.
         let mut listings = Vec::new();
         for (id, listing, original) in scanned {
             self.originals.insert(id, original);
@@ -156,6 +162,8 @@ impl Follower {
             + self.shared.bytes()
     }
 
+    /// Brings the copy's processes and their private memory up to the last scan, as far as the sink
+    /// allows. Also creates and removes shared memory, but doesn't send its pages.
     fn send_processes(&mut self, sink: &mut dyn Sink) -> Result<()> {
         let order = self.send_exits(sink)?;
         self.shared.send_layouts(sink)?;
@@ -165,8 +173,11 @@ impl Follower {
             let Some(original) = self.originals.get_mut(&id) else { continue };
             let mut mirror = match self.mirrors.remove(&id) {
                 Some(mirror) => mirror,
+                // The round is over, so new processes wait for the next one.
                 None if sink.allowance() == 0 => break,
                 None => {
+                    // The target will fork the new process, which starts with its template's
+                    // memory.
                     let node = &original.layout.node;
                     let template = Origin::of(id, node, &tree_of(&self.mirrors)).template(node);
                     self.mirrors[&template].fork(original)
@@ -180,16 +191,18 @@ impl Follower {
 
         let mappings = || self.mirrors.values().flat_map(|mirror| &mirror.layout.mappings);
         self.shared.send_removals(
-            |inode| mappings().any(|one| one.backing == Backing::SharedMemory { inode }),
+            |inode| mappings().any(|mapping| mapping.backing == Backing::SharedMemory { inode }),
             sink,
         )
     }
 
-    /// Removes what the copy has too much, and returns the processes that it should have, in order.
+    /// Ends the processes and threads of the copy that the original no longer has in the same place
+    /// in its tree. Returns the processes that the copy should have, parents first.
     fn send_exits(&mut self, sink: &mut dyn Sink) -> Result<Vec<Id>> {
         let order = tree::creation_order(
-            &self.originals.iter().map(|(id, one)| (*id, &one.layout.node)).collect(),
+            &self.originals.iter().map(|(id, original)| (*id, &original.layout.node)).collect(),
         );
+        // The scan has missed init, so it says nothing about which processes have exited.
         if order.is_empty() {
             return Ok(order);
         }
@@ -200,6 +213,7 @@ impl Follower {
         let exits = tree::plan_exits(&have, &want);
 
         for (process, thread) in &exits {
+            // The exit of a main thread stands for that of its process.
             if process == thread {
                 self.mirrors.remove(process);
             } else if let Some(mirror) = self.mirrors.get_mut(process) {

@@ -62,24 +62,27 @@ impl Original {
         self.record(process, &Listing::read(process.pid, resolver)?, pages)
     }
 
+    /// Scans the frozen process's mappings and pages, and returns the mappings. Fails if one of
+    /// them isn't supported.
     pub(super) fn scan_frozen(
         &mut self,
         process: &Process,
         resolver: &Resolver,
     ) -> Result<Listing> {
         let mut listing = Listing::read(process.pid, resolver)?.complete()?;
+        // AIO requests write to memory even while the process is frozen, so they must end first.
         if !listing.aio_rings.is_empty() {
             require(wait_for_aio(&resolver.spec.container.freezer)?.is_none(), Unsupported::Aio)?;
         }
 
         let private = listing.private();
-        let files = private
+        let file_backed = private
             .iter()
-            .filter(|one| one.backing != Backing::Anonymous)
-            .map(|one| one.span)
+            .filter(|mapping| mapping.backing != Backing::Anonymous)
+            .map(|mapping| mapping.span)
             .collect();
 
-        let pages = self.tracker.scan_frozen(&spans(&private), &files)?;
+        let pages = self.tracker.scan_frozen(&spans(&private), &file_backed)?;
         listing.guards = pages.guards.iter().collect();
         self.record(process, &listing, pages)?;
         Ok(listing)
@@ -121,7 +124,8 @@ impl Original {
         Ok(())
     }
 
-    /// Returns the pages that could be read.
+    /// Reads `pages`, as far as the sink allows, and sends those that differ from the copy's.
+    /// Returns the pages that were read, whether or not they had to be sent.
     fn send_pages(
         &self,
         id: Id,
@@ -129,8 +133,10 @@ impl Original {
         mirror: &mut Mirror,
         sink: &mut dyn Sink,
     ) -> Result<Ranges> {
-        let anonymous = self.layout.mappings.iter().filter(|one| one.backing == Backing::Anonymous);
-        let anonymous: Ranges = anonymous.map(|one| one.span).collect();
+        // A page of zeros needn't be sent where the copy has untouched anonymous memory.
+        let anonymous =
+            self.layout.mappings.iter().filter(|mapping| mapping.backing == Backing::Anonymous);
+        let anonymous: Ranges = anonymous.map(|mapping| mapping.span).collect();
 
         let mut read = Ranges::new();
         while let Some(part) = pages.split_off_first(sink.allowance()) {
@@ -144,7 +150,8 @@ impl Original {
                 Ok(())
             });
 
-            // A running process may have exited, or unmapped the pages.
+            // Errors of reading are ignored: a running process may have exited, or unmapped the
+            // pages.
             if let Err(PageReadError::Sink(error)) = outcome {
                 return Err(error);
             }

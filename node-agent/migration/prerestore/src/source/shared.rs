@@ -208,36 +208,44 @@ impl SharedFile {
         Some(())
     }
 
+    /// Compares the whole file with the checksums of the copy. The pages that differ become
+    /// `unsent`, and those that are now holes become `stale`.
     fn compare_all(&mut self, is_frozen: bool) -> io::Result<()> {
         self.unsent = Ranges::new();
         let Some(original) = &self.original else { return Ok(()) };
         let size_bytes = original.metadata.len();
-        let pages = usize::try_from(size_bytes.div_ceil(PAGE_BYTES)).map_err(io::Error::other)?;
+        let page_count =
+            usize::try_from(size_bytes.div_ceil(PAGE_BYTES)).map_err(io::Error::other)?;
 
         let compared = original.open().and_then(|file| {
             // A running task could punch a hole, which reading it through a mapping would fill.
-            let can_map = is_frozen && pages <= MAPPED_PAGES_MAX;
-            self.mapped = if can_map { MappedFile::new(file.as_fd(), pages).ok() } else { None };
-            self.checksums.compare(&file, pages, self.mapped.as_ref())
+            let can_map = is_frozen && page_count <= MAPPED_PAGES_MAX;
+            self.mapped =
+                if can_map { MappedFile::new(file.as_fd(), page_count).ok() } else { None };
+            self.checksums.compare(&file, page_count, self.mapped.as_ref())
         });
 
-        let had = take(&mut self.present);
+        let previously_present = take(&mut self.present);
         let FilePages { present, written } = match compared {
             Ok(pages) => pages,
             Err(error) => {
+                // Start over: the copy drops all its pages, and the next scan finds them again.
                 self.checksums = FileChecksums::default();
                 self.tracker = None;
-                self.stale = self.stale.union(&had);
+                self.stale = self.stale.union(&previously_present);
                 return Err(error);
             }
         };
-        self.stale = self.stale.union(&had.subtract(&present));
+        self.stale = self.stale.union(&previously_present.subtract(&present));
         self.present = present;
         self.unsent = written;
         Ok(())
     }
 
+    /// Sends the `unsent` pages, as far as the sink allows, and has the copy discard the `stale`
+    /// ones.
     fn send_pages(&mut self, sink: &mut dyn Sink) -> Result<()> {
+        // The task may have dropped the file since the scan.
         let Some(Ok(file)) = self.original.as_deref().map(UnnamedFile::open) else { return Ok(()) };
         self.discard(sink)?;
 
@@ -248,6 +256,7 @@ impl SharedFile {
                 }
                 sink.pages(self.number, batch)
             });
+            // Pages of zeros aren't sent. The copy discards them instead.
             self.stale = match outcome {
                 Ok(outcome) => outcome.zero,
                 Err(PageReadError::Sink(error)) => return Err(error),

@@ -147,7 +147,9 @@ impl Stopper {
             && KernelThread::get(tid).and_then(is_running_vdso).unwrap_or(false)
     }
 
-    /// A request fails if its thread has just been killed, which is the thread's next event.
+    /// Handles the next ptrace event of any thread, or sleeps briefly if there is none. Failed
+    /// ptrace requests are ignored: their thread has just been killed, which its next event
+    /// reports.
     fn poll(&mut self) -> io::Result<()> {
         match ptrace::next_event(ptrace::ANY_TRACEE, libc::WNOHANG)? {
             None => thread::sleep(POLL_INTERVAL),
@@ -155,12 +157,14 @@ impl Stopper {
                 self.interrupted.remove(&tid);
                 self.stopped.remove(&tid);
             }
+            // A signal came before the interrupt. Deliver it, and have the thread stop again.
             Some((tid, TraceEvent::Stopped(StopReason::Signal(signal)))) => {
                 let _killed = ptrace::interrupt(tid)
                     .and_then(|()| ptrace::resume(tid, ResumeMode::Continue, signal));
             }
             Some((tid, TraceEvent::Stopped(_))) => match Registers::read(tid) {
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
+                // The thread is inside a vDSO that will be replaced. Let it run on for a moment.
                 Ok(registers) if self.must_run_on(tid, &registers) => {
                     let _killed = ptrace::resume(tid, ResumeMode::Continue, 0);
                     thread::sleep(POLL_INTERVAL);

@@ -18,6 +18,7 @@ use crate::update::Update;
 /// # Errors
 /// Fails if a target would refuse one before it has made a call for it.
 pub fn dry_run(updates: &[Update]) -> Result<()> {
+    // The values of this made-up target are arbitrary.
     let sandbox =
         RestoreSecurityContext { capabilities: 0xff, ..RestoreSecurityContext::default() };
     let baseline =

@@ -35,6 +35,8 @@ impl Model {
         Self { baseline, processes: [(INIT, init)].into(), shared: SharedMemory::default() }
     }
 
+    /// Applies an update of the layout to the model, and returns the script that does the same to
+    /// the copy.
     pub(super) fn plan(&mut self, update: &Update) -> Result<Script> {
         let mut script = Script::default();
         match update {
@@ -51,6 +53,7 @@ impl Model {
                     self.discard(*owner, span, &mut script)?;
                 }
             }
+            // These don't change the layout. Where they are valid, the callers handle them.
             Update::Begin { .. }
             | Update::Select(_)
             | Update::Pages
@@ -88,6 +91,8 @@ impl Model {
         Ok(())
     }
 
+    /// Gives a process of the copy the mappings and threads of `layout`, forking it first if it is
+    /// new.
     fn ensure_process(
         &mut self,
         id: Id,
@@ -103,11 +108,14 @@ impl Model {
         };
         script.switch_to(id);
 
+        // Growing a descriptor table that threads share takes tens of milliseconds, which must not
+        // fall into the freeze.
         if process.file_table_size < layout.file_table_size {
             self.grow_file_table(layout.file_table_size, script);
             process.file_table_size = layout.file_table_size;
         }
 
+        // If the target's vDSO differs from the source's, it goes to an address of its own.
         let vdso =
             self.baseline.vdso.as_ref().map_or(&layout.vdso, |replacement| &replacement.spans);
         let diff = process.space.diff(vdso, &layout.mappings);

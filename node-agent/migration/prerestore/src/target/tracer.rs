@@ -53,11 +53,14 @@ impl Tracer {
         self.tids.get(&thread).copied().ok_or(Error::Invalid("thread"))
     }
 
+    /// Runs a script, and stops at the first call that fails. A thread's consecutive calls are
+    /// collected in a batch, which runs when it is full or another kind of step needs its effects.
     pub(super) fn run(&mut self, script: &Script) -> Result<()> {
         require(!script.is_truncated(), Unsupported::Size)?;
 
+        // The batches that have been started, and that the next barrier waits for.
         let mut background = Vec::new();
-        for steps in script.steps.chunk_by(|one, next| one.0 == next.0) {
+        for steps in script.steps.chunk_by(|previous, next| previous.0 == next.0) {
             let thread = steps[0].0;
             let mut batch = Batch::default();
             for (_, step) in steps {
@@ -121,13 +124,16 @@ impl Tracer {
         Ok(())
     }
 
+    /// Performs a step that the tracer does itself, from outside the copy.
     fn perform(&mut self, thread: Id, step: &Step) -> Result<()> {
         let tid = self.tid(thread)?;
         match step {
+            // `run` handles these.
             Step::Call(_) | Step::Exited | Step::InBackground | Step::Barrier | Step::IfZero(_) => {
             }
             Step::MoveToScratch { bytes } => self.move_to_scratch(thread, *bytes)?,
             Step::Spawned(id) => {
+                // A new thread starts in a ptrace stop, which may have been collected already.
                 let child = match self.stopped.pop_first() {
                     Some((child, _)) => child,
                     None => next_stop()?.0,
@@ -137,7 +143,7 @@ impl Tracer {
             Step::SetRegisters(registers) => registers.write(tid)?,
             Step::Write { address, bytes } => open_memory(tid)?.write_all_at(bytes, *address)?,
             Step::ResizeBuffers { fd, send_bytes, receive_bytes } => {
-                // The kernel doubles both.
+                // The kernel doubles the sizes that it is given.
                 let socket = duplicate_fd(pidfd(tid)?, *fd)?;
                 setsockopt(&socket, sockopt::SndBufForce, &(*send_bytes as usize / 2))
                     .map_err(io::Error::from)?;
@@ -176,14 +182,17 @@ impl Tracer {
         self.finish_batch(thread, batch)
     }
 
-    /// Waits for a batch, and returns the result of its last call.
+    /// Waits for a batch, and returns the result of its last call, or zero if it is empty. The
+    /// stub, which is the code that makes the calls in the copy, ends with a `SIGTRAP`.
     fn finish_batch(&mut self, thread: Id, batch: &Batch<'_>) -> Result<i64> {
         let Some(last) = batch.calls.last() else { return Ok(0) };
         let tid = self.tid(thread)?;
 
         let reason = loop {
             match self.stopped.remove(&tid) {
+                // The next stop may be another thread's, and is then kept for later.
                 None => self.stopped.extend([next_stop()?]),
+                // A ptrace event, such as that of a fork, doesn't end the batch.
                 Some(StopReason::Trap) => ptrace::resume(tid, ResumeMode::Continue, 0)?,
                 Some(reason) => break reason,
             }
@@ -193,7 +202,7 @@ impl Tracer {
             (StopReason::Signal(libc::SIGTRAP), StubProgress { calls_left: 0, result }) => {
                 Ok(result)
             }
-            // The stub has unmapped itself.
+            // A process's last call unmaps the stub, which then faults instead of trapping.
             (StopReason::Signal(libc::SIGSEGV), StubProgress { calls_left: 1, result: 0 })
                 if last.number == Sysno::munmap =>
             {

@@ -71,6 +71,8 @@ impl PosixTimers {
 }
 
 impl Timer {
+    /// Reads a `struct k_itimer`. Fails for a timer of CPU time, or without a signal that can stay
+    /// pending while the copy is built.
     fn read(timer: &KernelStruct, process: &Process) -> Result<Self> {
         let clock = timer.get::<u32>("it_clock")?.cast_signed();
         let notification: i32 = timer.get("it_sigev_notify")?;
@@ -84,16 +86,16 @@ impl Timer {
         let mut thread = None;
         if notification & libc::SIGEV_THREAD_ID != 0 {
             let recipient = timer.bytes("it_pid")?;
-            let found = process
-                .threads
-                .iter()
-                .find(|one| one.task.bytes("thread_pid").is_ok_and(|pid| pid == recipient));
+            let found = process.threads.iter().find(|candidate| {
+                candidate.task.bytes("thread_pid").is_ok_and(|pid| pid == recipient)
+            });
             thread = Some(found.ok_or(Unsupported::Timer)?.id);
         }
 
         Ok(Self {
             clock,
             signal,
+            // The fourth word of a `siginfo_t` is `si_value`.
             value: words(queued.bytes("info")?)[3],
             thread,
             interval: Duration::from_nanos(timer.get("it_interval")?),
@@ -101,11 +103,14 @@ impl Timer {
         })
     }
 
+    /// Creates and arms the timer. The caller ensures that `id` is the next one that the kernel
+    /// assigns.
     fn create(&self, id: u32, script: &mut Script) -> Result<()> {
         require(CLOCKS.contains(&self.clock) && can_wait(self.signal), Error::Invalid("timer"))?;
 
         let notification =
             if self.thread.is_some() { libc::SIGEV_THREAD_ID } else { libc::SIGEV_SIGNAL };
+        // A `struct sigevent` starts with the value, the signal, the notification and the thread.
         let mut sigevent = self.value.to_ne_bytes().to_vec();
         sigevent.extend(
             [self.signal, notification, self.thread.unwrap_or(0).cast_signed()]
@@ -118,6 +123,7 @@ impl Timer {
         let (flags, value) = match self.expiry {
             Some(Expiry::At(time)) => (libc::TIMER_ABSTIME, time),
             Some(Expiry::After(time)) => (0, time),
+            // A time of zero leaves the timer disarmed.
             None => (0, Duration::ZERO),
         };
         call!(script, timer_settime(id, flags, itimerspec(self.interval, value), 0));
@@ -126,7 +132,11 @@ impl Timer {
 }
 
 impl Expiry {
+    /// Reads when a timer of `clock` expires next, or has expired if its signal is still to be
+    /// delivered. Returns `None` if it is disarmed.
     fn read(timer: &KernelStruct, clock: i32, pid: i32) -> Result<Option<Self>> {
+        // The kernel keeps the deadline on one of the host's clocks, without the offset of the
+        // container's time namespace.
         let base = timer.follow("it.real.timer.base", "hrtimer_clock_base")?;
         let base_clock = base.get("clockid")?;
         let host = Clocks::of_host()?;
@@ -138,12 +148,14 @@ impl Expiry {
         };
         let deadline_ns = timer.get::<u64>("it.real.timer._softexpires")?.cast_signed();
 
-        // A timer is armed, then running, then queued. These are read in the same order.
+        // An expiring timer is first armed, then runs its callback, and then has its signal queued.
+        // The last two are read in that order, so that one of them shows the expiry.
         let is_running = base.get::<u64>("running")? == timer.address_of("it.real.timer")?;
         let signal = signal_of(timer)?;
         // Since Linux 6.13, setting a timer only marks its queued signal as stale.
         let is_stale = timer.has("it_signal_seq")
             && timer.bytes("it_signal_seq")? != timer.bytes("it_sigqueue_seq")?;
+        // A list entry that points to itself isn't in any queue.
         let is_queued =
             !is_stale && signal.get::<u64>("list.next")? != signal.address_of("list")?;
         let is_due =
@@ -154,6 +166,8 @@ impl Expiry {
 
         // Zero would disarm the timer.
         let duration = |ns: i64| Duration::from_nanos(ns.max(1).unsigned_abs());
+        // The clocks differ for a relative timer of the wall clock, which the kernel keeps on the
+        // monotonic one.
         Ok(Some(if base_clock == clock {
             Self::At(duration(deadline_ns.saturating_add(offset_ns)))
         } else {

@@ -81,6 +81,7 @@ impl ChildInjector {
         }
 
         let reply = receive(&child.socket);
+        // A child is reused only after a success, because it exits after a failure.
         if reply.is_ok() {
             self.idle().push(Arc::downgrade(&child));
         } else {

@@ -62,6 +62,8 @@ impl InjectionSession {
         self.context("send a descriptor", sent.map(drop).map_err(Into::into))
     }
 
+    /// Has the tracee receive a descriptor from its `socket`, and returns the descriptor's number
+    /// there. `page` is the address of a scratch page in the tracee.
     fn receive_from(&mut self, socket: i32, page: u64) -> Result<i32, InjectError> {
         // Write a `struct iovec`, then a `struct msghdr`: name, namelen, iov, iovlen, control,
         // controllen, flags.
@@ -69,6 +71,7 @@ impl InjectionSession {
         let message =
             [0, 0, page + layout::IOVEC, 1, page + layout::CONTROL, layout::CONTROL_BYTES, 0];
         self.write_words(page + layout::MESSAGE, &message)?;
+        // This reads as -1 unless the kernel overwrites it with a descriptor.
         self.write_words(page + layout::DESCRIPTOR, &[!0])?;
 
         let flags = to_register(libc::MSG_CMSG_CLOEXEC | libc::MSG_DONTWAIT);

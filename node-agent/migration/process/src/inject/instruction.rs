@@ -25,26 +25,30 @@ enum CodeRange {
 pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectError> {
     let failed = |cause| trace_error(pid, "read the memory mappings", cause);
     let maps = BufReader::new(File::open(format!("/proc/{pid}/maps")).map_err(failed)?);
-    let mut own = Vec::new();
-    let mut is_alive = false;
+    let mut other_code = Vec::new();
+    let mut has_mappings = false;
     for line in maps.split(b'\n') {
-        is_alive = true;
+        has_mappings = true;
         match parse_code_range(&line.map_err(failed)?) {
             Some(CodeRange::Vdso(range)) => {
                 if let Some(found) = search(memory, &range) {
                     return Ok(found);
                 }
             }
-            Some(CodeRange::Own(range)) => own.push(range),
+            Some(CodeRange::Own(range)) => other_code.push(range),
             None => {}
         }
     }
 
-    if !is_alive {
+    // A process that has exited has no mappings.
+    if !has_mappings {
         return Err(InjectError::Exited { pid });
     }
 
-    own.iter().find_map(|range| search(memory, range)).ok_or(InjectError::NoInstruction { pid })
+    other_code
+        .iter()
+        .find_map(|range| search(memory, range))
+        .ok_or(InjectError::NoInstruction { pid })
 }
 
 /// Parses a line of `/proc/PID/maps` and returns its range if it is executable (proc_pid_maps(5)).

@@ -166,14 +166,16 @@ impl InjectionSession {
         self.set_registers(&registers)?;
         self.run_to_syscall_entry(saved)?;
 
-        let is_ours = self.verify_syscall_entry(&registers)?;
+        // Any other syscall is canceled at its entry, but must still run to its exit stop.
+        let is_intended_call = self.verify_syscall_entry(&registers)?;
         self.run_to_syscall_exit()?;
-        if !is_ours {
+        if !is_intended_call {
             return Err(InjectError::NoInstruction { pid: self.pid });
         }
 
         let after = self.context("read registers", ptrace::registers(self.pid))?;
         let result = after.rax.cast_signed();
+        // The kernel returns an error as a negated errno, from -4095 to -1.
         match i32::try_from(-i128::from(result)) {
             Ok(errno @ 1..=4095) => {
                 let cause = io::Error::from_raw_os_error(errno);
@@ -284,6 +286,7 @@ impl InjectionSession {
     fn run_to_syscall_entry(&mut self, saved: SavedThreadState) -> Result<(), InjectError> {
         let tracee = self.tracee();
         let deadline = Instant::now() + INJECTED_SYSCALL_TIMEOUT;
+        // Each resume delivers the signal that caused the previous stop. Zero is none.
         let mut signal = 0;
         loop {
             self.resume(ResumeMode::UntilSyscall, signal)?;
@@ -295,6 +298,7 @@ impl InjectionSession {
             }
         }
 
+        // The deadline has passed. Stop the tracee, which may have entered the syscall just now.
         self.context("interrupt the thread", ptrace::interrupt(self.pid))?;
         if tracee.await_stop(None)? == StopReason::Syscall {
             return Ok(());

@@ -55,6 +55,8 @@ impl Tracee<'_> {
         Ok(())
     }
 
+    /// Polls until the thread's next ptrace stop, and returns its reason. Fails with `Busy` once
+    /// the `deadline` has passed.
     pub(super) fn await_stop(&self, deadline: Option<Instant>) -> Result<StopReason, InjectError> {
         for attempt in 0_u32.. {
             if let Some(stop) = ptrace::poll_stop(self.pid)

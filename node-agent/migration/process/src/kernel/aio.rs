@@ -51,6 +51,8 @@ impl KernelThread {
         Ok(!self.aio_contexts()?.is_empty())
     }
 
+    /// Returns the addresses of the process's `struct kioctx`s. A process that is exiting or has
+    /// never used AIO has none.
     fn aio_contexts(self) -> io::Result<Vec<Address>> {
         let memory = self.task.follow("task_struct", "mm")?;
         if memory.is_null() {

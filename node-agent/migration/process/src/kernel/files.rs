@@ -41,6 +41,7 @@ impl KernelThread {
         let queue = socket.member("sock", "sk_receive_queue")?;
         let mut datagram = queue.follow("sk_buff_head", "next")?;
         for _ in 0..SEARCHED_DATAGRAMS_MAX {
+            // The list is circular, and ends at its head.
             if datagram == queue {
                 break;
             }

@@ -43,19 +43,21 @@ impl UndoList {
     /// Fails if the kernel lacks a member, an entry can't be read, or the list covers more than
     /// 2^20 semaphores.
     pub fn adjustments(self, sizes: &BTreeMap<u32, u16>) -> io::Result<Vec<SemaphoreAdjustment>> {
+        // The kernel's list is circular, and each link lies inside its `struct sem_undo`.
         let head = self.0.member("sem_undo_list", "list_proc")?;
-        let to_entry = offset("sem_undo", "list_proc")?.wrapping_neg();
+        let link_to_entry = offset("sem_undo", "list_proc")?.wrapping_neg();
 
         let mut found = Vec::new();
-        let mut visited = 0;
+        let mut visited_semaphores = 0;
         let mut link = head.read_pointer()?;
         while link != head {
-            let entry = link.plus(to_entry);
+            let entry = link.plus(link_to_entry);
             let set = entry.member("sem_undo", "semid")?.read_u32()?;
             let size = sizes.get(&set).copied().unwrap_or(0);
 
-            visited += u32::from(size.max(1));
-            if visited > SEMAPHORES_MAX {
+            // A set that isn't in `sizes` counts as one, so that the limit always ends the walk.
+            visited_semaphores += u32::from(size.max(1));
+            if visited_semaphores > SEMAPHORES_MAX {
                 return Err(io::Error::other("a process uses SEM_UNDO on too many semaphores"));
             }
 

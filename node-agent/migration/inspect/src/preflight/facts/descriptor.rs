@@ -99,7 +99,8 @@ pub(super) fn descriptors(
             continue;
         };
 
-        // The kernel would list every watched descriptor, of which there can be millions.
+        // Skip the fdinfo of an epoll instance: the kernel would list every watched descriptor, of
+        // which there can be millions.
         let is_epoll = link.as_os_str() == "anon_inode:[eventpoll]";
         let info = if is_epoll {
             String::new()
@@ -108,11 +109,13 @@ pub(super) fn descriptors(
         };
         budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
 
+        // Identify a socket by its protocol's name where that suffices. Reading its options takes a
+        // duplicate, which is unsafe for a connection (see `SocketAccess`).
         let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
-        let named = if is_socket { named_socket_facts(&entry.path()) } else { None };
+        let facts_by_name = if is_socket { named_socket_facts(&entry.path()) } else { None };
         let needs_options = match access {
             SocketAccess::Duplicate(inodes) => {
-                is_socket && (named.is_none() || inodes.contains(&meta.ino()))
+                is_socket && (facts_by_name.is_none() || inodes.contains(&meta.ino()))
             }
             SocketAccess::ByName => false,
         };
@@ -125,7 +128,7 @@ pub(super) fn descriptors(
         let duplicate = duplicate.as_ref();
 
         // The descriptor number may have been reused for a non-socket by now.
-        let socket = duplicate.and_then(|socket| socket_facts(socket).ok()).or(named);
+        let socket = duplicate.and_then(|socket| socket_facts(socket).ok()).or(facts_by_name);
         found.push(Descriptor {
             fd,
             is_partly_read: meta.is_dir()

@@ -48,19 +48,20 @@ pub(super) fn record(
         let holder = ProcessFd { process: process.id, fd };
         let name = fd.to_string();
         let link = links.link(&name)?;
-        let numbered = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
+        // A link such as `socket:[123]` has an inode number, which a migration changes.
+        let kind_without_inode = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
         let namespace = namespace(dir, &link);
 
         into.record(
             Row::Descriptors,
             holder.subject(),
             Property::Object,
-            numbered.or(namespace.as_deref()).unwrap_or(&link),
+            kind_without_inode.or(namespace.as_deref()).unwrap_or(&link),
         );
 
         // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless of
         // the descriptor's actual flag.
-        let lasting = if link.starts_with("/dev/pts/") {
+        let compared_flags = if link.starts_with("/dev/pts/") {
             PERSISTENT_FLAGS & !libc::O_CLOEXEC
         } else {
             PERSISTENT_FLAGS
@@ -75,7 +76,8 @@ pub(super) fn record(
         let (property, value) = file.position(process, fd)?;
         into.record(Row::Descriptors, holder.subject(), property, value);
         file.record_inodes(container, holder.subject(), into);
-        if record_fdinfo(holder.subject(), &info, lasting, into) & libc::O_PATH == 0 {
+        // An `O_PATH` descriptor only names its object, whose state can't be read through it.
+        if record_fdinfo(holder.subject(), &info, compared_flags, into) & libc::O_PATH == 0 {
             objects.extend(OpenObject::of(holder, &link, &info, stat));
         }
     }
@@ -127,15 +129,21 @@ fn namespace(dir: &ProcDir, link: &str) -> Option<String> {
     Some(format!("{} {kind} namespace", if is_own { "its own" } else { "another" }))
 }
 
-/// Records the values in a file descriptor's fdinfo and returns the descriptor's open(2) flags.
-fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snapshot) -> i32 {
+/// Records the values in a file descriptor's fdinfo. Returns those of the descriptor's open(2)
+/// flags that are in `compared_flags`.
+fn record_fdinfo(
+    subject: FactSubject,
+    info: &str,
+    compared_flags: i32,
+    into: &mut Snapshot,
+) -> i32 {
     let mut flags = 0;
     for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
         let field = Property::Kernel(name);
         let value = value.trim();
         match name {
             "flags" => {
-                flags = i32::from_str_radix(value, 8).unwrap_or(0) & lasting;
+                flags = i32::from_str_radix(value, 8).unwrap_or(0) & compared_flags;
                 into.record(Row::Descriptors, subject, Property::Flags, format_args!("0{flags:o}"));
             }
             "lock" => {

@@ -40,6 +40,7 @@ struct Mapping {
     is_kernel_owned: bool,
 }
 
+/// Records a process's memory mappings, and the inode numbers of the mapped files.
 pub(super) fn record(
     container: &Container,
     process: Process,
@@ -47,12 +48,14 @@ pub(super) fn record(
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let dir = ProcDir::of(process.pid)?;
-    let own = FileNameCache::default();
+    // `vmas::list` is the fast way. If it fails, parse `smaps`, whose cache keys are only valid
+    // within this process.
+    let private_cache = FileNameCache::default();
     let (listed, files) = match vmas::list(process.pid) {
         Ok(listed) => (listed, files),
-        Err(_no_shortcut) => (parse(&dir.read("smaps")?), &own),
+        Err(_no_shortcut) => (parse(&dir.read("smaps")?), &private_cache),
     };
-    let all = files.name(&listed, &dir)?;
+    let named_mappings = files.name(&listed, &dir)?;
 
     for inode in files.inodes(&listed, container) {
         into.record(
@@ -63,7 +66,7 @@ pub(super) fn record(
         );
     }
 
-    for mapping in compared(container.side, all) {
+    for mapping in compared(container.side, named_mappings) {
         into.record(
             Row::Mappings,
             FactSubject::Process(process.id),

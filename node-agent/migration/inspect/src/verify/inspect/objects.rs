@@ -121,6 +121,7 @@ impl<'a> ObjectContext<'a> {
     }
 }
 
+/// Records the state of one kernel object, through a duplicate of its descriptor.
 pub(super) fn record(
     object: &OpenObject,
     context: &ObjectContext<'_>,
@@ -131,13 +132,14 @@ pub(super) fn record(
     let fd = container.fetch(subject)?;
     // Stat again: the object's owner may have been restored since the object was listed.
     let stat = fstat(&fd)?;
+    // Only pipes, sockets and deleted files have an identity, and an owner of their own.
     if object.identity().is_some() {
-        let owner = [
+        let owner_and_mode = [
             container.users.inside(stat.st_uid),
             container.groups.inside(stat.st_gid),
             stat.st_mode & 0o777,
         ];
-        into.record(Row::Owners, subject, Property::Owner, join_values(owner));
+        into.record(Row::Owners, subject, Property::Owner, join_values(owner_and_mode));
     }
 
     match object.kind {
@@ -152,14 +154,14 @@ pub(super) fn record(
                 fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?,
             );
             into.record(Row::Queues, subject, Property::UnreadBytes, ioctl_fionread(&fd)?);
-            let has_ended =
+            let has_hangup =
                 events(fd.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
 
             into.record(
                 Row::Queues,
                 subject,
                 Property::PipeInput,
-                if has_ended { "ended" } else { PIPE_IS_OPEN },
+                if has_hangup { "ended" } else { PIPE_IS_OPEN },
             );
         }
         ObjectKind::Timer { is_absolute } => {

@@ -39,6 +39,7 @@ const FOREGROUND: usize = 8;
 const LAYOUT: [usize; 10] = [26, 27, 28, 45, 46, 47, 48, 49, 50, 51];
 const EXIT_STATUS: usize = 52;
 
+/// Records a process's directories, binary, resource limits, timers and children.
 pub(super) fn record(
     container: &Container,
     process: Process,
@@ -123,6 +124,7 @@ fn record_children(
 
     into.record(Row::Processes, subject, Property::ChildCount, children.len());
     for child in children {
+        // A child that isn't among the container's living processes may be a zombie.
         if container.id_of(child) == 0 {
             record_exit_status(subject, &ProcDir::of(child)?, into)?;
         }

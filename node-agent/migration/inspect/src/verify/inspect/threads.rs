@@ -46,6 +46,8 @@ const SIGMASK_SYSCALLS: [i64; 6] = [
     333,
 ];
 
+/// Records the state of each thread of a process, and that of the process itself, which its main
+/// thread shows.
 pub(super) fn record(
     container: &Container,
     process: Process,
@@ -64,10 +66,14 @@ pub(super) fn record(
 
         let subject = FactSubject::Thread(process.id, status.innermost("NSpid"));
         record_status(container, subject, &status, into)?;
+        // In a call such as ppoll(2), `SigBlk` shows a temporary mask, so the source omits it. The
+        // target records everything, because the comparison ignores extra facts.
         if container.side == Side::Target || !is_in_sigmask_syscall(&dir)? {
             into.record(Row::Signals, subject, Property::Kernel("SigBlk"), status.get("SigBlk"));
         }
 
+        // A thread that may use all of the source's CPUs isn't pinned, and gets all of the
+        // target's.
         let cpus = sched_getaffinity(Pid::from_raw(tid))?;
         if container.side == Side::Target || cpus != all_cpus {
             into.record(Row::Tuning, subject, Property::CpuAffinity, join_values(members(&cpus)));
@@ -79,6 +85,7 @@ pub(super) fn record(
     Ok(())
 }
 
+/// Records the process-wide fields of a main thread's `/proc/PID/status`.
 fn record_process(
     container: &Container,
     subject: FactSubject,
@@ -123,6 +130,8 @@ fn record_dumpable(
     Ok(())
 }
 
+/// Records a thread's name, capabilities, seccomp state, IDs as seen in the container, and pending
+/// signals.
 fn record_status(
     container: &Container,
     subject: FactSubject,
@@ -174,6 +183,7 @@ fn members(set: &CpuSet) -> impl Iterator<Item = usize> {
     (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).take(set.count() as usize)
 }
 
+/// Records a thread's scheduling policy, nice value, I/O priority and timer slack.
 fn record_scheduling(
     tid: i32,
     subject: FactSubject,

@@ -58,11 +58,12 @@ impl FaultServer<'_> {
         let mut start = extent.span.start;
         let mut outcome = FillOutcome::Filled;
         while start < end && outcome == FillOutcome::Filled {
-            let from = usize::try_from(start - extent.span.start).unwrap_or_default();
-            let (done, result) = match client.uffd.copy(start, &buffer[from..]) {
+            let copied_bytes = usize::try_from(start - extent.span.start).unwrap_or_default();
+            let (done, result) = match client.uffd.copy(start, &buffer[copied_bytes..]) {
                 Ok(()) => (end - start, FillOutcome::Filled),
                 // Partial copy. The next attempt returns the error that stopped it.
                 Err(FillError { done, .. }) if done > 0 => (done, FillOutcome::Filled),
+                // The page is present already, so skip it.
                 Err(FillError { cause: Errno::EXIST, .. }) => (PAGE_BYTES, FillOutcome::Filled),
                 Err(FillError { cause, .. }) => (0, classify(cause)),
             };
@@ -73,6 +74,7 @@ impl FaultServer<'_> {
 
         let filled = Span { start: extent.span.start, end: start };
         client.space.mark_done(filled);
+        // Free the store's copy of the pages, unless a forked process needs them too.
         if !client.shares_store && !filled.is_empty() {
             let bytes = usize::try_from(filled.bytes()).unwrap_or_default();
             self.store.discard(extent.offset, bytes).map_err(ServeError::Store)?;

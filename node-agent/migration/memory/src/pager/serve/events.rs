@@ -37,26 +37,28 @@ impl FaultServer<'_> {
     /// Polls for and processes userfaultfd events and messages from the container's shim and the
     /// node agent, waiting up to `pause`.
     pub(super) fn poll_events(&mut self, pause: PollTimeout) -> Result<(), ServeError> {
-        let wanted =
+        // A stuck client's fork event stays unread, so polling for it would never wait. Such a
+        // client is read in every pass instead.
+        let interest =
             |client: &Client| if client.stuck { PollFlags::empty() } else { PollFlags::IN };
         let clients = self.clients.iter();
         let mut fds: Vec<PollFd<'_>> = clients
-            .map(|client| PollFd::from_borrowed_fd(client.uffd.as_fd(), wanted(client)))
+            .map(|client| PollFd::from_borrowed_fd(client.uffd.as_fd(), interest(client)))
             .collect();
         fds.extend(self.fetcher.poll_fds());
 
-        let count = match poll(&mut fds, Some(&pause.time())) {
-            Ok(count) => count,
+        let ready_count = match poll(&mut fds, Some(&pause.time())) {
+            Ok(ready_count) => ready_count,
             Err(Errno::INTR) => 0,
             Err(errno) => return Err(ServeError::ReadEvents(errno.into())),
         };
 
-        let clients = self.clients.len();
+        let client_count = self.clients.len();
         let is_ready = |at: &usize| self.clients[*at].stuck || !fds[*at].revents().is_empty();
-        let ready: Vec<usize> = (0..clients).filter(is_ready).collect();
+        let ready: Vec<usize> = (0..client_count).filter(is_ready).collect();
         drop(fds);
 
-        if count == 0 && pause == PollTimeout::Long {
+        if ready_count == 0 && pause == PollTimeout::Long {
             // The pager is idle, so rescan the remaining pages from the start.
             for client in self.clients.iter_mut().filter(|client| client.is_cursor_stale) {
                 client.cursor = 0;
@@ -96,8 +98,11 @@ impl FaultServer<'_> {
         if peak_bytes() > self.budget_bytes { Err(ServeError::TooManyChanges) } else { Ok(()) }
     }
 
+    /// Applies one userfaultfd event to the address space `self.clients[at]`.
     fn handle_event(&mut self, at: usize, message: UffdEvent) {
         let client = &mut self.clients[at];
+        // A remap may move missing pages behind the background fill, and an unmap may complete a
+        // deferred remap.
         client.is_cursor_stale |=
             matches!(message, UffdEvent::Remapped { .. } | UffdEvent::Unmapped(_));
 
@@ -113,7 +118,8 @@ impl FaultServer<'_> {
             }
             UffdEvent::Forked(uffd) => {
                 client.shares_store = true;
-                // Fill the child last, because most children call `exec` before their turn.
+                // The child lacks the same pages as its parent. It is filled last, because most
+                // children call `exec` before their turn.
                 let space = client.space.clone();
                 let cursor = client.cursor;
                 let is_cursor_stale = client.is_cursor_stale;

@@ -34,6 +34,7 @@ const CLOSED: u8 = 7;
 const CLOSE_WAIT: u8 = 8;
 const BACKLOG_WORD: usize = 7;
 
+/// Records a socket's type and options, and the state that is specific to its protocol.
 pub(super) fn record(
     object: &OpenObject,
     fd: &OwnedFd,
@@ -76,6 +77,7 @@ pub(in crate::verify) fn was_connection(had: &Snapshot, subject: FactSubject) ->
         && had.value(Row::Sockets, subject, Property::Backlog).is_none()
 }
 
+/// Records a Unix socket's peer and address, and its backlog or its unread data.
 fn record_unix(
     object: &OpenObject,
     socket: &Socket<'_>,
@@ -83,14 +85,14 @@ fn record_unix(
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let subject = object.holder.subject();
-    let Some(known) = context.unix.get(&object.stat.st_ino) else { return Ok(()) };
-    if let Some(peer) = known.peer.and_then(|peer| context.sockets.get(&peer)) {
+    let Some(diag_info) = context.unix.get(&object.stat.st_ino) else { return Ok(()) };
+    if let Some(peer) = diag_info.peer.and_then(|peer| context.sockets.get(&peer)) {
         into.record(Row::Sockets, subject, Property::PeerDescriptor, peer);
     }
 
-    // An accepted connection loses its listener's address, as documented in the compatibility
-    // table.
-    if let Some(name) = &known.name
+    // Record the address of a datagram socket or of an unconnected one only. An accepted connection
+    // loses its listener's address, as documented in the compatibility table.
+    if let Some(name) = &diag_info.name
         && (getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
     {
         into.record(Row::Sockets, subject, Property::Address, name.escape_debug());
@@ -98,10 +100,10 @@ fn record_unix(
     }
 
     if socket.listens {
-        into.record(Row::Sockets, subject, Property::Backlog, known.backlog);
+        into.record(Row::Sockets, subject, Property::Backlog, diag_info.backlog);
         // The agent freezes when no client is waiting to be accepted. If one slipped in, the server
         // would see it as root, so record a fact that the target can't match.
-        if !known.waiting.is_empty() && context.container.side == Side::Source {
+        if !diag_info.waiting.is_empty() && context.container.side == Side::Source {
             into.record(Row::Peers, subject, Property::WaitingClient, "known");
         }
 
@@ -119,6 +121,7 @@ fn record_unix(
     record_unread(socket, subject, into)
 }
 
+/// Records as much of a TCP socket's state as stays constant while its processes are frozen.
 fn record_tcp(
     socket: &Socket<'_>,
     subject: FactSubject,
@@ -127,11 +130,13 @@ fn record_tcp(
 ) -> io::Result<()> {
     let mut info = [0; INFO_BYTES];
     socket::get(socket.fd, (libc::IPPROTO_TCP, libc::TCP_INFO), &mut info)?;
-    let (own, peer) = addresses(socket);
-    let is_local = own.zip(peer).is_some_and(|(own, peer)| is_within_task(own, peer));
+    let (local, peer) = addresses(socket);
+    let is_within_same_task =
+        local.zip(peer).is_some_and(|(local, peer)| is_within_task(local, peer));
+    // The first byte of `struct tcp_info` is the connection's state.
     match info[0] {
         _ if socket.listens => {
-            record_addresses((own, None), subject, into);
+            record_addresses((local, None), subject, into);
             into.record(
                 Row::Sockets,
                 subject,
@@ -140,15 +145,15 @@ fn record_tcp(
             );
         }
         // On a connection within the task, data may keep flowing while the processes are frozen.
-        ESTABLISHED if is_local => {
-            record_addresses((own, peer), subject, into);
+        ESTABLISHED if is_within_same_task => {
+            record_addresses((local, peer), subject, into);
             record_events(socket, &[URGENT], subject, into)?;
         }
         CLOSED if ioctl_fionread(socket.fd)? == 0 => {
             record_events(socket, &[ERROR], subject, into)?
         }
-        ESTABLISHED | CLOSE_WAIT if !is_local => {
-            record_addresses((own, peer), subject, into);
+        ESTABLISHED | CLOSE_WAIT if !is_within_same_task => {
+            record_addresses((local, peer), subject, into);
             into.record(
                 Row::Queues,
                 subject,
@@ -159,7 +164,7 @@ fn record_tcp(
         }
         // The kernel keeps advancing a connection that is opening or closing, so the source records
         // nothing about it.
-        _ if side == Side::Target => record_addresses((own, peer), subject, into),
+        _ if side == Side::Target => record_addresses((local, peer), subject, into),
         _ => {}
     }
 
