@@ -123,7 +123,7 @@ pub fn run(options: &Options) -> Result<()> {
         .build()
         .context("failed to start the async runtime")?;
 
-    let ended = if options.drain {
+    let result = if options.drain {
         runtime.block_on(leader::shutdown::drain(&config))
     } else {
         runtime.block_on(serve(config))
@@ -131,9 +131,11 @@ pub fn run(options: &Options) -> Result<()> {
 
     // Don't wait for blocking threads: some wait for containers, which keep running.
     runtime.shutdown_background();
-    ended
+    result
 }
 
+/// Builds the agent's components, adopts the containers that are already on the node, and runs all
+/// of the agent's loops until one fails or a signal arrives.
 async fn serve(config: Config) -> Result<()> {
     let machine = Machine::open(config).await?;
     let (node, channels) = NodeHandle::new();
@@ -151,13 +153,14 @@ async fn serve(config: Config) -> Result<()> {
 
     let secret_updates = lifecycle.secrets.clone().run_updater();
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
-    let parts = ActionContext { lifecycle, source, target, probe_locks: ProbeLocks::default() };
-    let actor = NodeActor::restore(parts.clone(), channels).await?;
+    let action_context =
+        ActionContext { lifecycle, source, target, probe_locks: ProbeLocks::default() };
+    let actor = NodeActor::restore(action_context.clone(), channels).await?;
     checkpoint::scan_store(&checkpoints).await?;
 
     let volumes = VolumeService::new(&machine, &node);
     let (usage, samples) = (watch::Sender::default(), usage::RecentSamples::default());
-    let measuring =
+    let usage_sampler =
         usage::run_sampler(machine.clone(), node.clone(), usage.clone(), samples.clone());
 
     let session = leader::SessionContext {
@@ -169,8 +172,9 @@ async fn serve(config: Config) -> Result<()> {
     };
 
     let floating_ips = FloatingIps::new(&machine, &node, &contact);
-    let probes = probe::run_probes(Prober::new(&machine, &node, &parts.probe_locks), actor.runs());
-    let ActionContext { source, target, probe_locks, .. } = parts;
+    let probes =
+        probe::run_probes(Prober::new(&machine, &node, &action_context.probe_locks), actor.runs());
+    let ActionContext { source, target, probe_locks, .. } = action_context;
     let agent = AgentService {
         floating_ips: floating_ips.clone(),
         machine,
@@ -207,7 +211,7 @@ async fn serve(config: Config) -> Result<()> {
         machine::watch_shares(agent.machine.clone()).map(Ok).boxed_local(),
         probes.map(Ok).boxed_local(),
         limit_enforcer.map(Ok).boxed_local(),
-        measuring.map(Ok).boxed_local(),
+        usage_sampler.map(Ok).boxed_local(),
         secret_updates.map(Ok).boxed_local(),
         checkpoint::sync_store(agent.checkpoints).map(Ok).boxed_local(),
         agent.volumes.run().map(Ok).boxed_local(),

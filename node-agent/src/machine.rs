@@ -91,6 +91,7 @@ impl Machine {
     /// Initializes the node's container runtime, cgroups, image store and everything else that
     /// doesn't depend on a scheduler.
     pub(crate) async fn open(config: Config) -> Result<Machine> {
+        // Refuse a data directory of another format or machine before using it.
         format::ensure_supported(&config.data_dir)?;
         hardware::ensure_same_machine(&config.data_dir, "/sys".as_ref())?;
         let dir = |name: &str| config.data_dir.join(name);
@@ -118,6 +119,7 @@ impl Machine {
 
         ids::ensure_unchanged(&config)?;
         let limits = NodeLimits::from_config(&config)?;
+        // Describe the node, and add the capabilities that depend on its network.
         let mut about = about(&config, &limits, &version.unwrap_or_default(), layout(&cgroups))?;
         let is_encrypted = config.encryption == Encryption::Wireguard;
         about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
@@ -169,19 +171,19 @@ impl Machine {
             is_encrypted: self.config.encryption == Encryption::Wireguard,
         };
 
-        let make = || async {
+        let set_up = || async {
             ids::check(self.config.first_id, addressing.cidr)?;
             anyhow::Ok((addressing, NodeNetwork::ensure(spec).await?))
         };
 
-        let (joined, _) = self
+        let (first_addressing, _) = self
             .network
-            .get_or_try_init(make)
+            .get_or_try_init(set_up)
             .await
             .context("failed to set up the node's network")?;
 
         anyhow::ensure!(
-            *joined == addressing,
+            *first_addressing == addressing,
             "the cluster assigned this node a different address: restart the agent"
         );
 

@@ -68,13 +68,14 @@ impl NodeActor {
     /// previous agent process.
     pub(crate) async fn restore(parts: ActionContext, channels: NodeChannels) -> Result<NodeActor> {
         let machine = parts.lifecycle.machine.clone();
-        let persisted = StateStore::open(&machine.config)?;
-        let state = persisted.read()?;
-        if let Some(place) = state.membership.place {
-            machine.join(place).await?;
+        let store = StateStore::open(&machine.config)?;
+        let state = store.read()?;
+        if let Some(addressing) = state.membership.place {
+            machine.join(addressing).await?;
         }
 
         channels.assignment.send_replace(state.assignment.clone());
+        // Undo what a previous agent may have left behind if it died during a transfer.
         if let Err(error) = machine.blocking(thaw_all).await {
             tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
         }
@@ -91,7 +92,7 @@ impl NodeActor {
         Ok(NodeActor {
             machine,
             parts,
-            store: Arc::new(persisted),
+            store: Arc::new(store),
             channels,
             state,
             observed,

@@ -141,21 +141,22 @@ pub(crate) async fn init_container_health(
 }
 
 /// Probes a container of a starting task until it is ready. Fails when the probe reaches its
-/// failure threshold.
+/// failure threshold. `container_task` is the task with its template reduced to this one container.
 pub(crate) async fn until_ready(
     prober: &Prober,
     member: &InstanceContainer,
-    own: &TaskAssignment,
+    container_task: &TaskAssignment,
 ) -> Result<()> {
     let probes = ContainerProbes {
-        ready: probes(&prober.machine, own).await?.ready,
+        ready: probes(&prober.machine, container_task).await?.ready,
         ..ContainerProbes::default()
     };
     let Some(probe) = &probes.ready else { return Ok(()) };
 
     let mut results = ProbeResults::new(unix_ms());
     loop {
-        if let Some(result) = probe_once(prober, member, own, probe).await {
+        // There is no result while the container is frozen.
+        if let Some(result) = probe_once(prober, member, container_task, probe).await {
             results.record(ProbeKind::Readiness, probe, result, unix_ms());
         }
 
@@ -234,24 +235,31 @@ async fn probe_task(prober: &Prober, id: &InstanceId) -> Result<()> {
     try_join_all(each).await.map(drop)
 }
 
-/// Probes one container periodically and reports health changes to the node actor.
+/// Runs a container's `postStart` hook, then probes the container periodically and reports health
+/// changes to the node actor. Returns if it has no probes, or has finished.
 async fn probe_container(
     prober: &Prober,
     id: &InstanceContainer,
     task: TaskAssignment,
 ) -> Result<()> {
     let probes = probes(&prober.machine, &task).await?;
-    let separately =
+    let restarts_alone =
         !id.is_main() && fails_alone(&task.template.restart, task.template.container());
-    let known = load_health(&prober.machine, id);
-    let mut results = known.map_or_else(|| ProbeResults::resume(unix_ms()), |known| known.results);
+    // Continue from the results of an earlier agent or node. Without any, assume good health.
+    let stored = load_health(&prober.machine, id);
+    let mut results =
+        stored.map_or_else(|| ProbeResults::resume(unix_ms()), |stored| stored.results);
 
     let report = async |results: &ProbeResults| {
-        let status =
-            record_result(&prober.machine, id, &HealthRecord::new(results, &probes, separately));
+        let status = record_result(
+            &prober.machine,
+            id,
+            &HealthRecord::new(results, &probes, restarts_alone),
+        );
         prober.node.send_event(&id.instance, InstanceEvent::HealthChanged(status)).await;
     };
 
+    // The hook runs unless a result shows that it has completed.
     if results.post_start.is_none()
         && let Some(hook) = &probes.post_start
     {
@@ -260,6 +268,7 @@ async fn probe_container(
         if id.finished(&prober.machine).is_some() {
             return Ok(());
         }
+        // The probes' start period begins after the hook.
         results.since_ms = unix_ms();
         report(&results).await;
     }
@@ -269,25 +278,27 @@ async fn probe_container(
         let at = Instant::now() + initial_delay(&id.instance, &results, kind, &probe);
         Some(ScheduledProbe { at, kind, probe })
     };
-    let mut all: Vec<_> =
+    let mut scheduled: Vec<_> =
         [ProbeKind::Readiness, ProbeKind::Liveness].into_iter().filter_map(schedule).collect();
 
     loop {
-        let Some(due) = all.iter_mut().min_by_key(|due| due.at) else { return Ok(()) };
+        let Some(due) = scheduled.iter_mut().min_by_key(|due| due.at) else { return Ok(()) };
         sleep_until(due.at).await;
-        let asked_at = Instant::now();
+        let started_at = Instant::now();
+        // A frozen container gives no result.
         let Some(result) = probe_once(prober, id, &task, &due.probe).await else {
-            due.at = asked_at + FROZEN_RETRY_DELAY;
+            due.at = started_at + FROZEN_RETRY_DELAY;
             continue;
         };
 
+        // A probe that failed because the sidecar has exited must not be recorded.
         if id.finished(&prober.machine).is_some() {
             return Ok(());
         }
 
         let before = results.clone();
         results.record(due.kind, &due.probe, result, unix_ms());
-        due.at = asked_at + results.next_interval(due.kind, &due.probe, unix_ms());
+        due.at = started_at + results.next_interval(due.kind, &due.probe, unix_ms());
         if results != before {
             report(&results).await;
         }
@@ -319,20 +330,21 @@ async fn probe_once(
         return None;
     }
 
-    let asking = timeout(
+    let checking = timeout(
         probe.timeout,
         check::run_check(&prober.machine, (id, task.ip), &probe.check, guard),
     );
-    tokio::pin!(asking);
+    tokio::pin!(checking);
 
-    let result = match timeout(PROBE_PERMIT_DURATION, &mut asking).await {
+    // The permit limits only the starts of probes, so a slow one gives it back and runs on.
+    let result = match timeout(PROBE_PERMIT_DURATION, &mut checking).await {
         Ok(result) => result,
         Err(_) => {
             drop(permit);
-            asking.await
+            checking.await
         }
     };
     let result = result.unwrap_or_else(|_| Err(check::timed_out(&probe.check, probe.timeout)));
-    let is_void = result.is_err() && check::is_frozen(&prober.machine, id);
-    (!is_void).then_some(result)
+    let was_frozen_meanwhile = result.is_err() && check::is_frozen(&prober.machine, id);
+    (!was_frozen_meanwhile).then_some(result)
 }

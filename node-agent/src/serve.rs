@@ -92,14 +92,16 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
     let listen = agent.machine.config.listen;
     let listener =
         TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
-    let (daemons, others) = agent.machine.credentials.incoming(listener);
+    // Agents and schedulers get the gRPC services. All other clients get only the metrics.
+    let (daemons, non_daemons) = agent.machine.credentials.incoming(listener);
     tokio::spawn(metrics::serve(
         agent.machine.clone(),
         agent.node.clone(),
         agent.contact.clone(),
-        others,
+        non_daemons,
     ));
 
+    // A migration's page stream arrives on the same port, but isn't gRPC.
     let page_streams = agent.target.page_streams.clone();
     let daemons = daemons.filter_map(move |accepted| match accepted {
         Ok(connection) if connection.is_page_stream() => {
@@ -315,10 +317,10 @@ impl PeerService for AgentService {
     ) -> RpcResult<ListConnectionsResponse> {
         require_scheduler(&request)?;
         let count = |machine: &Machine| {
-            let mut passing = machine.network()?.count_nat_flows()?;
-            // Connections to a floating IP aren't tracked, so all that take the detour count as
-            // one.
-            passing.extend(
+            let mut by_task = machine.network()?.count_nat_flows()?;
+            // Connections to a floating IP aren't tracked, so they can't be counted. If this node
+            // has just forwarded packets for one to another node, that counts as one connection.
+            by_task.extend(
                 machine
                     .network()?
                     .forwarded_floating_ips()?
@@ -326,12 +328,12 @@ impl PeerService for AgentService {
                     .map(|address| (address, 1)),
             );
 
-            Ok(passing)
+            Ok(by_task)
         };
-        let passing = self.machine.blocking(count).await;
-        let passing = passing.map_err(rpc::internal)?.into_iter();
+        let by_task = self.machine.blocking(count).await;
+        let by_task = by_task.map_err(rpc::internal)?.into_iter();
         let items =
-            passing.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
+            by_task.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
         Ok(Response::new(ListConnectionsResponse { items }))
     }
 

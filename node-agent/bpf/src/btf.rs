@@ -95,6 +95,7 @@ impl MemberReader<'_> {
             };
             let offset_bits = base_bits + offset as usize;
 
+            // As in C, the members of an anonymous struct or union belong to the enclosing type.
             let Some(name) = member.name else {
                 self.add_members(member.ty, prefix, offset_bits)?;
                 continue;

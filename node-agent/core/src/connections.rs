@@ -57,10 +57,11 @@ impl ConnectionScaler {
         self.bytes = 0;
         self.took = Duration::ZERO;
 
-        let worth = self
+        // If the last added connection didn't help enough, the link is full: stop adding for good.
+        let has_sped_up = self
             .previous_rate
             .is_none_or(|before| rate >= before.saturating_mul(MIN_SPEEDUP_PERCENT) / 100);
-        if !worth {
+        if !has_sped_up {
             self.max = self.open;
             return false;
         }

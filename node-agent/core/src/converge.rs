@@ -256,13 +256,16 @@ impl PrecopyController {
         self.policy.single_round && self.previous_remaining.is_some()
     }
 
+    /// Chooses the next pre-copy action. `converged` says whether the task could be frozen now,
+    /// usually because the estimated freeze fits the downtime budget.
     fn decide(
         &mut self,
         measured: &RoundMeasurement,
         trigger: FreezeTrigger,
         estimate: &FreezeEstimate,
-        fits: bool,
+        converged: bool,
     ) -> ActionWithReason {
+        // Even without pre-copy, a member of a migration group must wait for the others.
         if !self.policy.precopy && trigger != FreezeTrigger::Wait {
             return (PrecopyAction::Freeze, "the policy requires stop-and-copy".into());
         }
@@ -271,14 +274,14 @@ impl PrecopyController {
             FreezeTrigger::Now => {
                 (PrecopyAction::Freeze, "the scheduler requested the freeze".into())
             }
-            FreezeTrigger::Wait => self.wait(measured, estimate, fits),
+            FreezeTrigger::Wait => self.wait(measured, estimate, converged),
             FreezeTrigger::WhenReady if measured.elapsed >= self.policy.timeout => {
-                self.on_timeout(measured, fits)
+                self.on_timeout(measured, converged)
             }
             FreezeTrigger::WhenReady if self.is_single_round_done() => {
                 (PrecopyAction::Freeze, "the remaining memory follows by post-copy".into())
             }
-            FreezeTrigger::WhenReady if fits => self.shorten_freeze(measured, estimate),
+            FreezeTrigger::WhenReady if converged => self.shorten_freeze(measured, estimate),
             FreezeTrigger::WhenReady => self.shrink(measured, estimate),
         }
     }
@@ -314,20 +317,24 @@ impl PrecopyController {
         (PrecopyAction::Send { pause: Duration::ZERO }, "another round shortens the freeze".into())
     }
 
+    /// Chooses the next action while the remaining data doesn't fit the downtime budget: sends
+    /// another round, throttles the task if rounds don't help, or gives up.
     fn shrink(
         &mut self,
         measured: &RoundMeasurement,
         estimate: &FreezeEstimate,
     ) -> ActionWithReason {
         let send = PrecopyAction::Send { pause: ROUND_PAUSE };
-        let Some(before) = self.previous_remaining else {
+        let Some(previous) = self.previous_remaining else {
             return (send, "first pre-copy round".into());
         };
 
-        let left = estimate.remaining();
+        let remaining = estimate.remaining();
+        // If even full throttling doesn't help, cancel now rather than slow the task down until the
+        // timeout cancels the migration anyway.
         if self.cancels_on_timeout()
             && self.throttle_steps == THROTTLE_STEPS.len()
-            && self.is_stuck(left, measured.elapsed)
+            && self.is_stuck(remaining, measured.elapsed)
         {
             return (
                 PrecopyAction::Cancel,
@@ -335,15 +342,21 @@ impl PrecopyController {
             );
         }
 
+        // A round makes progress if what remains takes clearly less time to send than it did
+        // before, and than the task took to dirty it. `dirtied_in` is zero if that is unknown.
         let keeps_up =
-            measured.dirtied_in.is_zero() || left < measured.dirtied_in * SHRINK_PERCENT / 100;
-        if left <= before * SHRINK_PERCENT / 100 && keeps_up {
+            measured.dirtied_in.is_zero() || remaining < measured.dirtied_in * SHRINK_PERCENT / 100;
+        if remaining <= previous * SHRINK_PERCENT / 100 && keeps_up {
             return (send, "the remaining data is shrinking".into());
         }
 
-        let since = *self.stepped_at.get_or_insert(measured.elapsed);
-        let files = estimate.is_mostly_files();
-        if files && !self.is_futile(estimate) && measured.elapsed < since + FILES_THROTTLE_INTERVAL
+        // Throttling takes a while to show its effect on files, so wait between its steps. The
+        // first wait starts with the first round that made no progress.
+        let stepped_at = *self.stepped_at.get_or_insert(measured.elapsed);
+        let is_mostly_files = estimate.is_mostly_files();
+        if is_mostly_files
+            && !self.is_futile(estimate)
+            && measured.elapsed < stepped_at + FILES_THROTTLE_INTERVAL
         {
             let send = PrecopyAction::Send { pause: FILES_PAUSE };
             return (send, "recently written files must be read again".into());
@@ -361,7 +374,7 @@ impl PrecopyController {
                 (PrecopyAction::Throttle { permille: *permille }, reason.into())
             }
             None => {
-                let pause = if files { FILES_PAUSE } else { ROUND_PAUSE };
+                let pause = if is_mostly_files { FILES_PAUSE } else { ROUND_PAUSE };
                 let reason = "the remaining data is not shrinking, and the task is fully throttled";
                 (PrecopyAction::Send { pause }, reason.into())
             }
@@ -381,11 +394,13 @@ impl PrecopyController {
         progress.rounds_since >= STUCK_ROUNDS && now >= progress.at + STUCK_TIME
     }
 
+    /// Chooses the next action while the task waits for the rest of its migration group, which is
+    /// frozen together. A task that is ready to freeze keeps its copy current with slow rounds.
     fn wait(
         &mut self,
         measured: &RoundMeasurement,
         estimate: &FreezeEstimate,
-        fits: bool,
+        converged: bool,
     ) -> ActionWithReason {
         if measured.elapsed >= self.policy.timeout.saturating_add(GROUP_GRACE) {
             return (PrecopyAction::Cancel, "timed out waiting for the migration group".into());
@@ -397,11 +412,11 @@ impl PrecopyController {
         }
 
         let timed_out = measured.elapsed >= self.policy.timeout;
-        if fits || self.is_single_round_done() || self.policy.force && timed_out {
+        if converged || self.is_single_round_done() || self.policy.force && timed_out {
             return (PrecopyAction::Send { pause: GROUP_WAIT_PAUSE }, waiting);
         }
         if timed_out {
-            return self.on_timeout(measured, fits);
+            return self.on_timeout(measured, converged);
         }
 
         self.shrink(measured, estimate)

@@ -57,7 +57,9 @@ impl ContainerProbes {
     /// Returns a container's health probes. `image` is the `HEALTHCHECK` of its container image, if
     /// any.
     pub fn of_container(container: &Container, image: Option<Probe>) -> ContainerProbes {
-        let own = container.healthcheck.as_ref().map(|health| match health {
+        // `None` if the manifest has no `healthcheck`, so that the image's applies. `Some(None)` if
+        // the manifest turns it off.
+        let healthcheck = container.healthcheck.as_ref().map(|health| match health {
             Health::Off => None,
             Health::Probe(probe) => Some(probe.clone()),
         });
@@ -66,14 +68,16 @@ impl ContainerProbes {
 
         match container.readiness_probe.clone() {
             None => ContainerProbes {
-                ready: own.unwrap_or(image),
+                ready: healthcheck.unwrap_or(image),
                 live,
                 readiness_only: false,
                 post_start,
             },
+            // With a readiness probe, the image's check is unused, and the manifest's `healthcheck`
+            // can only stand in for a missing liveness probe.
             ready @ Some(_) => ContainerProbes {
                 ready,
-                live: live.or(own.flatten()),
+                live: live.or(healthcheck.flatten()),
                 readiness_only: true,
                 post_start,
             },
@@ -215,21 +219,23 @@ impl ProbeResults {
         result: Result<(), ProbeFailure>,
         now_ms: u64,
     ) {
-        let starts = self.uptime(now_ms) < probe.start_period;
-        let count = match kind {
+        let is_starting = self.uptime(now_ms) < probe.start_period;
+        let state = match kind {
             ProbeKind::Readiness => &mut self.ready,
             ProbeKind::Liveness => &mut self.live,
         };
 
         match result {
-            Ok(()) => *count = ProbeState { succeeded: true, failures: 0, failure: None },
+            Ok(()) => *state = ProbeState { succeeded: true, failures: 0, failure: None },
             Err(failure) => {
-                let counts = count.succeeded || !starts;
-                count.failures = count.failures.saturating_add(u32::from(counts));
+                // Failures in the start period are forgiven, unless the probe has already
+                // succeeded.
+                let counts_as_failure = state.succeeded || !is_starting;
+                state.failures = state.failures.saturating_add(u32::from(counts_as_failure));
                 let is_new_reason =
-                    count.failure.as_ref().is_none_or(|last| last.summary != failure.summary);
+                    state.failure.as_ref().is_none_or(|last| last.summary != failure.summary);
                 if is_new_reason {
-                    count.failure = Some(failure);
+                    state.failure = Some(failure);
                 }
             }
         }
@@ -247,18 +253,21 @@ impl ProbeResults {
             None | Some(Ok(())) => {}
         }
 
-        let role = if probes.live.is_some() || probes.readiness_only {
+        // Which probe's failures restart the container. With `readiness_only` and no liveness
+        // probe, `get` finds none.
+        let restart_probe = if probes.live.is_some() || probes.readiness_only {
             ProbeKind::Liveness
         } else {
             ProbeKind::Readiness
         };
 
-        if let Some(probe) =
-            probes.get(role).filter(|probe| self.get(role).failures >= probe.failure_threshold)
+        if let Some(probe) = probes
+            .get(restart_probe)
+            .filter(|probe| self.get(restart_probe).failures >= probe.failure_threshold)
         {
             let reason = format!(
                 "{}, {} times in a row",
-                self.failure_reason(role),
+                self.failure_reason(restart_probe),
                 probe.failure_threshold
             );
             return HealthStatus::Unhealthy { reason };

@@ -108,17 +108,23 @@ pub fn completes(sidecar: &Container, exit: &Exit, was_stopped: bool) -> bool {
 /// restarts. Returns `None` if its exit terminates the task.
 pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedContainer> {
     let policy = &template.restart;
-    let sidecar = template.secondary_containers().find(|one| one.name == exited.cause.container)?;
+    let sidecar = template
+        .secondary_containers()
+        .find(|container| container.name == exited.cause.container)?;
+    // The sidecar's own restart mode, or `None` if the task's applies. A sidecar that was stopped
+    // with its task hasn't finished its work, so its own mode doesn't decide.
     let own_mode = if exited.stopped_with_task { None } else { sidecar.restart_policy };
     let exit = exited.cause.exit;
     let has_failed = exited.failed_probe || !exit.success();
 
     if !own_mode.unwrap_or(policy.mode).restarts(has_failed) {
+        // Without a mode of its own, a sidecar that fails for good fails the task.
         if own_mode.is_none() && !exit.success() {
             return None;
         }
         return Some(ExitedContainer { exit, restart: None, is_complete: false });
     }
+    // The sidecar must restart, but the task's policy only restarts the task as a whole.
     if own_mode.is_none() && !restarts_separately(policy) {
         return None;
     }
@@ -129,8 +135,8 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
 
     // A single exit of a sidecar that has no ports must not remove the task from its service's
     // endpoints.
-    let serves = !sidecar.ports.is_empty();
-    let health = if serves || exited.failed_probe || consecutive_exits > 1 {
+    let has_ports = !sidecar.ports.is_empty();
+    let health = if has_ports || exited.failed_probe || consecutive_exits > 1 {
         HealthStatus::Unready { reason: format!("{}; waiting to restart", exited.cause.describe()) }
     } else {
         HealthStatus::Ready

@@ -393,6 +393,7 @@ impl ObservedState {
             InstanceEvent::Started => started(instance, now_ms),
             InstanceEvent::Inspected(found) => instance.migratability = found,
             InstanceEvent::HealthChanged(health_status) => instance.health = health_status,
+            // In any other stage, the message says why the task isn't running, and must stay.
             InstanceEvent::Resized { message } if instance.stage == InstanceStage::Running => {
                 instance.message = message
             }
@@ -528,7 +529,8 @@ fn exited(
 
     // An exited container has no memory left to fill in.
     instance.filling = false;
-    let ends = if stable { 0 } else { instance.consecutive_exits };
+    // A stable run resets the restart backoff.
+    let earlier_exits = if stable { 0 } else { instance.consecutive_exits };
     match instance.stage {
         InstanceStage::Running
         | InstanceStage::Stopping
@@ -537,7 +539,8 @@ fn exited(
         | InstanceStage::Held
         | InstanceStage::Thawing
         | InstanceStage::Releasing => {
-            instance.consecutive_exits = ends + 1;
+            instance.consecutive_exits = earlier_exits + 1;
+            // An unhealthy container is stopped by the agent, so the probe's failure is the cause.
             instance.message = match &instance.health {
                 HealthStatus::Unhealthy { reason: why } => why.clone(),
                 HealthStatus::Ready | HealthStatus::Unready { .. } => {

@@ -169,6 +169,7 @@ pub fn mark_started(
     action: &InstanceAction,
     now_ms: u64,
 ) {
+    // Pausing, sidecar actions and cancellation leave the stage alone, and only set a flag.
     let stage = match action {
         InstanceAction::Start(_) => InstanceStage::Starting,
         InstanceAction::Stop { .. } => InstanceStage::Stopping,
@@ -206,6 +207,7 @@ pub fn mark_started(
     if let InstanceAction::Start(task) = action {
         instance.health = HealthStatus::Ready;
         instance.pause = PauseState::Off;
+        // A start counts as a restart only if the container has exited on this node before.
         instance.restarts =
             instance.last_exit.map_or(task.restarts, |_| instance.restart_count(task) + 1);
     } else if let InstanceAction::Prepare(migration) = action {
@@ -247,13 +249,15 @@ fn instances(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<Inst
         .collect()
 }
 
+/// Derives from the assignment what should become of one task instance on this node.
 fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
-    let undecided =
+    let is_uncommitted =
         |m: &&MigrationAssignment| m.phase < MigrationPhase::Committed && m.task.task == id.task;
     if let Some(task) = assignment.task(id) {
         return match task.desired {
             DesiredState::Run => {
-                let mut outgoing = assignment.migrations.values().filter(undecided);
+                let mut outgoing = assignment.migrations.values().filter(is_uncommitted);
+                // A task is dumped for one purpose at a time, and a migration comes first.
                 let migrate = outgoing.find(|m| m.side == Side::Source).map(DumpRequest::Migrate);
                 let checkpoint =
                     || requested_checkpoint(assignment, id).map(DumpRequest::Checkpoint);
@@ -267,7 +271,7 @@ fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
         return Goal::Retain;
     }
 
-    let mut incoming = assignment.migrations.values().filter(undecided);
+    let mut incoming = assignment.migrations.values().filter(is_uncommitted);
     match incoming.find(|m| m.side == Side::Target && m.task.epoch == id.epoch) {
         Some(migration) => Goal::Hold(migration),
         None => Goal::Absent,
@@ -309,10 +313,12 @@ fn act(action: InstanceAction) -> Next {
     Next::Act(Box::new(action))
 }
 
+/// Chooses the next step that takes one instance from its observed state, `have`, towards `goal`.
+/// `have` is `None` if the instance doesn't exist on this node.
 fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
     match (goal, have) {
-        // Only one worker at a time. The exception is removing an instance that must not be on this
-        // node.
+        // Only one worker operates on an instance at a time, so wait for a pause or a sidecar's
+        // restart to finish. The exception is removing an instance that must not be on this node.
         (
             Goal::Run(..) | Goal::Stop(_),
             Some(Instance { pause: PauseState::Pausing | PauseState::Unpausing, .. }),
@@ -329,6 +335,7 @@ fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
             Goal::Run(_, Some(DumpRequest::Migrate(migration))),
             None | Some(Instance { stage: InstanceStage::Exited | InstanceStage::Failed, .. }),
         ) if migration.phase.is_transfer() => Next::Settled,
+        // A task that has finished must not run again, even if its instance is gone.
         (Goal::Run(task, _), None) if task.finished => Next::Settled,
         (Goal::Run(task, _), None) => act(InstanceAction::Start(task.clone())),
         (Goal::Run(task, request), Some(have)) => keep_running(task, request, have, now_ms),
@@ -341,18 +348,21 @@ fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
     }
 }
 
+/// Chooses the next step for an existing instance of a task that should run. `request` is the
+/// migration or checkpoint, if any, for which the task should be dumped.
 fn keep_running(
     task: &TaskAssignment,
     request: Option<DumpRequest<'_>>,
     have: &Instance,
     now_ms: u64,
 ) -> Next {
-    // The leader may not know yet that the paused container exited and was restarted.
-    let pauses = task.paused && have.restarts <= task.restarts;
+    // A pause applies only to the run that it was requested for. The leader may not know yet that
+    // the paused container exited and was restarted.
+    let should_pause = task.paused && have.restarts <= task.restarts;
     match have.stage {
-        InstanceStage::Running if have.pause == PauseState::On && pauses => Next::Settled,
+        InstanceStage::Running if have.pause == PauseState::On && should_pause => Next::Settled,
         InstanceStage::Running if have.pause == PauseState::On => act(InstanceAction::Unpause),
-        InstanceStage::Running if pauses && !have.filling => act(InstanceAction::Pause),
+        InstanceStage::Running if should_pause && !have.filling => act(InstanceAction::Pause),
         // An unhealthy container is restarted once it has exited.
         InstanceStage::Running if have.health.is_unhealthy() => act(stop(task)),
         // Migration takes priority, so that a crash-looping sidecar can't hold up a drain.
@@ -375,6 +385,7 @@ fn keep_running(
         InstanceStage::Waiting | InstanceStage::Broken => {
             act(InstanceAction::Start(restart_assignment(task, have)))
         }
+        // The migration or checkpoint that this dump was started for is no longer wanted.
         InstanceStage::Copying | InstanceStage::Freezing
             if !request.is_some_and(|request| request.is_started_on(have)) =>
         {
@@ -450,6 +461,8 @@ fn stop(task: &TaskAssignment) -> InstanceAction {
     }
 }
 
+/// Chooses the next step for an instance of a task that should stop: stops it if it runs, cancels
+/// work in progress, and removes what is left.
 fn terminate(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     match have.stage {
         // The container can't be signaled without its shim, but still gets its grace period.
@@ -532,6 +545,7 @@ fn retain(have: &Instance) -> Next {
     }
 }
 
+/// Removes an instance that must not be on this node, without a grace period.
 fn discard(have: &Instance) -> Next {
     match have.stage {
         InstanceStage::Removing => Next::Settled,

@@ -91,31 +91,32 @@ fn is_expected(now: &TaskReport, before: Option<&TaskReport>) -> bool {
     *now == expected
 }
 
-/// Reports changes to the checkpoint files stored on the node at `here`. `now` and `sent` map each
-/// checkpoint to its digest.
+/// Reports changes to the checkpoint files stored on the node at `here`. `stored` and `sent` map
+/// each checkpoint to its digest.
 ///
 /// A file is reported again if the assignment asks the node to keep it but doesn't list the node as
 /// a holder. That happens when the scheduler released the file and then wants it kept after all.
 pub fn checkpoint_file_reports(
-    now: &BTreeMap<CheckpointName, String>,
+    stored: &BTreeMap<CheckpointName, String>,
     sent: &BTreeMap<CheckpointName, String>,
     assignment: &Assignment,
     here: SocketAddr,
 ) -> Vec<CheckpointReport> {
-    let is_unknown = |name: &CheckpointName, digest: &String| {
+    let is_unlisted_holder = |name: &CheckpointName, digest: &String| {
         let assigned =
             assignment.checkpoints.get(name).filter(|assigned| !assigned.holders.contains(&here));
         assigned.is_some_and(
             |assigned| matches!(&assigned.action, CheckpointAction::Keep { file } if file.digest == *digest),
         )
     };
-    let new = now
-        .iter()
-        .filter(|(name, digest)| sent.get(*name) != Some(digest) || is_unknown(name, digest));
-    let held = new.map(|(name, digest)| (name, CheckpointEvent::Held { digest: digest.clone() }));
-    let gone = sent.keys().filter(|name| !now.contains_key(*name));
-    let event = held.chain(gone.map(|name| (name, CheckpointEvent::Dropped)));
-    event.map(|(name, event)| CheckpointReport { checkpoint: name.clone(), event }).collect()
+    let unreported = stored.iter().filter(|(name, digest)| {
+        sent.get(*name) != Some(digest) || is_unlisted_holder(name, digest)
+    });
+    let held =
+        unreported.map(|(name, digest)| (name, CheckpointEvent::Held { digest: digest.clone() }));
+    let gone = sent.keys().filter(|name| !stored.contains_key(*name));
+    let events = held.chain(gone.map(|name| (name, CheckpointEvent::Dropped)));
+    events.map(|(name, event)| CheckpointReport { checkpoint: name.clone(), event }).collect()
 }
 
 fn changed<K: Ord + Clone, V: PartialEq + Clone>(
@@ -126,10 +127,12 @@ fn changed<K: Ord + Clone, V: PartialEq + Clone>(
     new.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
+/// Reports the status of one assigned task, whose instance may not exist on this node.
 fn task_report(task: &TaskAssignment, observed: &ObservedState) -> TaskReport {
     let id = task.instance();
     let have = observed.instances.get(&id);
-    // After a reboot, the leftovers of a completed task can look like a failure.
+    // Ignore the instance of a completed task unless it is being stopped: after a reboot, its
+    // leftovers can look like a failure.
     let have = have.filter(|_| !task.finished || task.desired == DesiredState::Stop);
     let phase = have.map_or(absent(task), |have| phase(task, have));
     let unready_reason =
@@ -139,7 +142,7 @@ fn task_report(task: &TaskAssignment, observed: &ObservedState) -> TaskReport {
             && matches!(have.pause, PauseState::On | PauseState::Unpausing)
     };
 
-    let waits = matches!(phase, TaskPhase::BackOff | TaskPhase::Failed)
+    let awaits_retry = matches!(phase, TaskPhase::BackOff | TaskPhase::Failed)
         && task.desired == DesiredState::Run;
     let paused = have.is_some_and(is_paused);
     let unready_reason = if paused { Some("paused by a user") } else { unready_reason };
@@ -156,7 +159,7 @@ fn task_report(task: &TaskAssignment, observed: &ObservedState) -> TaskReport {
         paused,
         unready: unready_reason.is_some(),
         transfer_phase: have.map_or(TransferPhase::Idle, |have| migration_activity(have.stage)),
-        retry_ms: have.filter(|_| waits).map_or(0, |have| have.retry_ms(task)),
+        retry_ms: have.filter(|_| awaits_retry).map_or(0, |have| have.retry_ms(task)),
         containers: have.map(|have| have.containers.clone()).unwrap_or_default(),
         migratability: have
             .filter(|_| phase == TaskPhase::Running)
@@ -281,6 +284,8 @@ fn failed(failure: impl Into<String>) -> Option<(Milestone, MigrationStats)> {
     Some((Milestone::Failed { failure: failure.into() }, MigrationStats::default()))
 }
 
+/// Returns the milestone that this node has reached as a migration's source, or `None` if it has
+/// nothing to report.
 fn source(
     migration: &MigrationAssignment,
     observed: &ObservedState,
@@ -289,6 +294,7 @@ fn source(
     let epoch = dray_model::Epoch(migration.task.epoch.0.saturating_sub(1));
     let id = InstanceId { task: migration.task.task.clone(), epoch };
     let have = observed.instances.get(&id);
+    // After the commit, all that is left for the source is to remove its instance.
     if migration.phase >= MigrationPhase::Committed {
         return have.is_none().then(|| (Milestone::Cleaned, MigrationStats::default()));
     }
@@ -372,6 +378,8 @@ fn has_run(stage: InstanceStage) -> bool {
     }
 }
 
+/// Returns the milestone that this node has reached as a migration's target, or `None` if it has
+/// nothing to report.
 fn target(
     migration: &MigrationAssignment,
     observed: &ObservedState,
@@ -385,6 +393,8 @@ fn target(
         return committed_milestone(migration, have).map(|milestone| (milestone, stats));
     }
 
+    // After `Reserved`, this node has reported a prepared container, so having none means that it
+    // is lost. An unresponsive shim may still have it.
     let is_unresponsive = have.is_some_and(|have| have.stage == InstanceStage::Unresponsive);
     let lost = migration.phase > MigrationPhase::Reserved && !is_unresponsive;
     let Some((have, local)) = have.zip(local) else {

@@ -53,6 +53,7 @@ async fn run_session(
     search: &mut LeaderDiscovery,
     permits: &Semaphore,
 ) -> Result<()> {
+    // The permits limit how many nodes connect at the same time.
     let permit = permits.acquire().await?;
     let LeaderSession { sender, mut receiver, .. } =
         search.attach(hello(name, number)?, ATTACH_TIMEOUT).await?;
@@ -62,14 +63,15 @@ async fn run_session(
         bail!("the scheduler did not start the session with a welcome message")
     };
 
-    let mut beats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let period = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
-    let mut samples = tokio::time::interval_at(
-        tokio::time::Instant::now() + period * (number % 100) / 100,
-        period,
+    let mut heartbeats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
+    heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Stagger the nodes' usage reports over the interval, so that they don't all arrive at once.
+    let usage_interval = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
+    let mut usage_reports = tokio::time::interval_at(
+        tokio::time::Instant::now() + usage_interval * (number % 100) / 100,
+        usage_interval,
     );
-    samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    usage_reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     let mut assignment = Assignment::default();
     let mut reported = Reported::default();
@@ -82,8 +84,8 @@ async fn run_session(
     loop {
         // Cancel-safe: every arm only waits, so canceling one loses nothing.
         tokio::select! {
-            _ = samples.tick() => sender.send(AgentMessage::Usage(usage(&assignment))).await?,
-            _ = beats.tick() => {
+            _ = usage_reports.tick() => sender.send(AgentMessage::Usage(usage(&assignment))).await?,
+            _ = heartbeats.tick() => {
                 sequence += 1;
                 let generation = assignment.generation;
                 let heartbeat = Heartbeat { sequence, generation, is_unanswered: false };
@@ -124,6 +126,7 @@ fn task_usage(task: &TaskId) -> TaskUsage {
 /// Builds a simulated node's registration message, for a machine with 64 CPUs and 256 GiB of
 /// memory. Its addresses are fake, and nothing is ever sent to them.
 fn hello(name: &str, number: u32) -> Result<Hello> {
+    // 198.18.0.0/15 is reserved for benchmarks (RFC 2544).
     let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 0)) + number);
     let capacity = ResourceAmounts {
         cpu_millis: 64_000,

@@ -39,21 +39,25 @@ impl ImageStore {
         reference: &ImageReference,
         writer: impl Write,
     ) -> io::Result<()> {
+        // The lock keeps garbage collection from removing the blobs.
         let _shared = self.lock_shared()?;
-        let text = std::fs::read_to_string(self.blob_path(image.platform_manifest_digest()))?;
-        let text = MEDIA_TYPES.iter().fold(text, |text, (docker, oci)| text.replace(docker, oci));
-        let manifest = Blob { digest: Digest::of(text.as_bytes()), size: text.len() as u64 };
+        let stored = std::fs::read_to_string(self.blob_path(image.platform_manifest_digest()))?;
+        let converted =
+            MEDIA_TYPES.iter().fold(stored, |text, (docker, oci)| text.replace(docker, oci));
+        let manifest =
+            Blob { digest: Digest::of(converted.as_bytes()), size: converted.len() as u64 };
         let mut archive = tar::Builder::new(writer);
 
         for (name, text) in [
             ("oci-layout", LAYOUT.to_owned()),
             ("index.json", index(&manifest, reference)),
             ("manifest.json", docker_contents(image, reference)),
-            (&path(&manifest), text),
+            (&path(&manifest), converted),
         ] {
             append(&mut archive, name, text.len() as u64, text.as_bytes())?;
         }
 
+        // The converted manifest was written above, in place of the stored one.
         for blob in image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()) {
             append(
                 &mut archive,

@@ -43,30 +43,33 @@ impl<'a> ImageFiles<'a> {
     /// not the file exists. Symlinks at or below the mount points in `covered` are not followed. A
     /// path with a symlink loop is returned unchanged.
     pub fn resolve(&self, path: &Path, covered: &[PathBuf]) -> PathBuf {
-        let mut left: Vec<OsString> = path.iter().rev().map(OsStr::to_owned).collect();
-        let mut reached = PathBuf::from("/");
-        let mut links = 0;
-        while let Some(name) = left.pop() {
+        // A stack of components, with the next one on top.
+        let mut remaining: Vec<OsString> = path.iter().rev().map(OsStr::to_owned).collect();
+        let mut resolved = PathBuf::from("/");
+        let mut links_followed = 0;
+        while let Some(name) = remaining.pop() {
             match name.to_str() {
                 Some(".") => continue,
-                Some("..") => drop(reached.pop()),
-                _ => reached.push(name),
+                Some("..") => drop(resolved.pop()),
+                _ => resolved.push(name),
             }
 
-            let is_covered = covered.iter().any(|dir| reached.starts_with(dir));
-            let file = if is_covered { None } else { self.find(&reached) };
+            let is_covered = covered.iter().any(|dir| resolved.starts_with(dir));
+            let file = if is_covered { None } else { self.find(&resolved) };
             let Some(target) = file.and_then(|file| file.read_link().ok()) else { continue };
 
-            links += 1;
-            if links > LINKS_MAX {
+            links_followed += 1;
+            if links_followed > LINKS_MAX {
                 return path.to_owned();
             }
 
-            reached.pop();
-            left.extend(target.iter().rev().map(OsStr::to_owned));
+            resolved.pop();
+            // An absolute target starts with the component `/`, which resets `resolved` when
+            // pushed.
+            remaining.extend(target.iter().rev().map(OsStr::to_owned));
         }
 
-        reached
+        resolved
     }
 
     /// Returns the metadata of the file at `path`, following symlinks within the container image.

@@ -72,8 +72,8 @@ impl ImageStore {
         let needed = self.live_set()?;
         self.clear_tmp()?;
         let mut sweep = Sweep { tmp: self.tmp_dir(), ..Sweep::default() };
-        let blobs = sweep.remove_others(&self.blobs_dir(), &needed.blobs)?;
-        let layers = sweep.remove_others(&self.layers_dir(), &needed.layers)?;
+        let blobs = sweep.remove_unused(&self.blobs_dir(), &needed.blobs)?;
+        let layers = sweep.remove_unused(&self.layers_dir(), &needed.layers)?;
 
         tracing::debug!(blobs = blobs.len(), layers = layers.len(), "removed unused image data");
         if sweep.failures.is_empty() {
@@ -113,7 +113,9 @@ struct Sweep {
 }
 
 impl Sweep {
-    fn remove_others(
+    /// Removes the blobs or layers in `dir` that aren't in `keep`, and returns their digests. Only
+    /// a failure to list `dir` is an error; failed removals are added to `self.failures`.
+    fn remove_unused(
         &mut self,
         dir: &Path,
         keep: &BTreeSet<Digest>,

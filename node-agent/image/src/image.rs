@@ -111,22 +111,23 @@ impl Image {
         digest: &Digest,
         mut read: impl FnMut(&Digest) -> io::Result<Vec<u8>>,
     ) -> Result<Self, ImageError> {
-        let named = read_document("manifest", digest, &mut read)?;
-        let platform_manifest = parse::<ManifestOrIndex>("manifest", digest, &named)?
+        // `digest` names either the manifest itself or a multi-platform index that points to it.
+        let top_level_bytes = read_document("manifest", digest, &mut read)?;
+        let platform_manifest = parse::<ManifestOrIndex>("manifest", digest, &top_level_bytes)?
             .select_platform(&Platform::host())?;
-        let own = match &platform_manifest {
+        let manifest_bytes = match &platform_manifest {
             Some(selected) => read_document("manifest", &selected.digest, &mut read)?,
-            None => named,
+            None => top_level_bytes,
         };
-        let manifest: ImageManifest = parse("manifest", digest, &own)?;
+        let manifest: ImageManifest = parse("manifest", digest, &manifest_bytes)?;
 
         let config_blob = blob("manifest", digest, manifest.config())?;
-        let bytes = read_document("configuration", &config_blob.digest, &mut read)?;
+        let config_bytes = read_document("configuration", &config_blob.digest, &mut read)?;
         let configuration: ImageConfiguration =
-            parse("configuration", &config_blob.digest, &bytes)?;
+            parse("configuration", &config_blob.digest, &config_bytes)?;
         let config = ImageConfig::from_oci(&configuration)
             .map_err(|cause| ImageError::Config { digest: config_blob.digest.clone(), cause })?;
-        let config = ImageConfig { healthcheck: Healthcheck::read(&bytes), ..config };
+        let config = ImageConfig { healthcheck: Healthcheck::read(&config_bytes), ..config };
 
         let layers = pair_layers(digest, &manifest, &config_blob.digest, &configuration)?;
         let architecture = configuration.architecture().to_string();
@@ -190,27 +191,28 @@ fn parse_digest(document: &'static str, digest: &Digest, text: &str) -> Result<D
     text.parse().map_err(|cause| ImageError::Digest { document, digest: digest.clone(), cause })
 }
 
+/// Pairs each layer blob in the manifest with the diff ID at the same position in the config.
 fn pair_layers(
-    digest: &Digest,
+    manifest_digest: &Digest,
     manifest: &ImageManifest,
-    config: &Digest,
+    config_digest: &Digest,
     configuration: &ImageConfiguration,
 ) -> Result<Vec<Layer>, ImageError> {
     let diff_ids = configuration.rootfs().diff_ids();
     let layers = manifest.layers();
     if layers.len() > LAYERS_MAX {
-        return Err(ImageError::TooManyLayers { digest: digest.clone() });
+        return Err(ImageError::TooManyLayers { digest: manifest_digest.clone() });
     }
 
     if layers.len() != diff_ids.len() {
         let layers = layers.len();
         let diff_ids = diff_ids.len();
-        return Err(ImageError::LayerCount { digest: digest.clone(), layers, diff_ids });
+        return Err(ImageError::LayerCount { digest: manifest_digest.clone(), layers, diff_ids });
     }
 
     let pair = |(layer, diff_id): (_, &String)| {
-        let diff_id = parse_digest("configuration", config, diff_id)?;
-        Ok(Layer { blob: blob("manifest", digest, layer)?, diff_id })
+        let diff_id = parse_digest("configuration", config_digest, diff_id)?;
+        Ok(Layer { blob: blob("manifest", manifest_digest, layer)?, diff_id })
     };
     layers.iter().zip(diff_ids).map(pair).collect()
 }

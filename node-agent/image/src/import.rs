@@ -138,13 +138,17 @@ fn choose(
     let Some(wanted) = wanted else { return choose_all(candidates) };
     let names: Vec<String> =
         candidates.iter().flat_map(|candidate| candidate.names.clone()).collect();
-    let is_wanted =
+    let is_wanted_name =
         |name: &String| name.parse::<ImageReference>().is_ok_and(|name| name == wanted.short());
-    let is_named = |candidate: &Candidate| candidate.names.iter().any(is_wanted);
-    let pinned = |candidate: &Candidate| wanted.digest() == Some(&candidate.manifest);
+    let has_wanted_name = |candidate: &Candidate| candidate.names.iter().any(is_wanted_name);
+    let has_wanted_digest = |candidate: &Candidate| wanted.digest() == Some(&candidate.manifest);
 
-    let only = candidates.len() == 1;
-    let Some(chosen) = candidates.into_iter().find(|c| only || pinned(c) || is_named(c)) else {
+    // An archive's only image is imported under the wanted name, whatever it is called there.
+    let is_only_image = candidates.len() == 1;
+    let Some(chosen) = candidates
+        .into_iter()
+        .find(|c| is_only_image || has_wanted_digest(c) || has_wanted_name(c))
+    else {
         return Err(ImportError::Ambiguous { wanted: wanted.clone(), names });
     };
 

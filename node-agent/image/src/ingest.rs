@@ -124,6 +124,7 @@ impl ImageIngest {
         for chunk in chunks {
             hasher.update(chunk.as_ref());
             size += chunk.as_ref().len() as u64;
+            // Don't let an oversized blob fill the disk. The check after the loop rejects it.
             if size > blob.size {
                 break;
             }
@@ -156,7 +157,7 @@ impl ImageIngest {
     where
         C: AsRef<[u8]> + Clone + Default + Send,
     {
-        let (copies, rest) = mpsc::sync_channel(UNPACK_QUEUE_CHUNKS);
+        let (to_unpacker, rest) = mpsc::sync_channel(UNPACK_QUEUE_CHUNKS);
         let reader = ChunkReader { current: Cursor::default(), rest };
         std::thread::scope(|scope| {
             let unpacking =
@@ -166,12 +167,14 @@ impl ImageIngest {
             // more useful error.
             self.add_blob(
                 &layer.blob,
-                chunks.inspect(move |chunk| drop(copies.send(chunk.clone()))),
+                chunks.inspect(move |chunk| drop(to_unpacker.send(chunk.clone()))),
             )?;
 
-            let unpacked =
+            let uncompressed_bytes =
                 unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-            if let Some(bytes) = unpacked {
+            // `None` means that the layer was already unpacked, so this blob's diff ID wasn't
+            // checked.
+            if let Some(bytes) = uncompressed_bytes {
                 self.store.mark_verified(layer, bytes);
             }
 

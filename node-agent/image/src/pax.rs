@@ -25,18 +25,23 @@ impl<'a> PaxRecords<'a> {
         let mut rest = &bytes[bytes.len() % BLOCK_BYTES..];
         while let Some((header, after)) = rest.split_at_checked(BLOCK_BYTES) {
             let header = Header::from_byte_slice(header);
-            let size = || {
-                usize::try_from(header.entry_size().ok()?).ok().filter(|size| *size <= after.len())
+            let content_size = || {
+                usize::try_from(header.entry_size().ok()?)
+                    .ok()
+                    .filter(|content_size| *content_size <= after.len())
             };
             match header.entry_type() {
                 EntryType::XHeader => {
-                    return size()
-                        .and_then(|size| Self::parse(&after[..size]))
+                    return content_size()
+                        .and_then(|content_size| Self::parse(&after[..content_size]))
                         .ok_or_else(malformed);
                 }
+                // A GNU long name is a pseudo-entry that may precede the pax header. Skip it.
                 EntryType::GNULongName | EntryType::GNULongLink => {
-                    rest = &after[size().ok_or_else(malformed)?.next_multiple_of(BLOCK_BYTES)..];
+                    rest = &after
+                        [content_size().ok_or_else(malformed)?.next_multiple_of(BLOCK_BYTES)..];
                 }
+                // This is the entry's own header, so the entry has no pax records.
                 _ => break,
             }
         }

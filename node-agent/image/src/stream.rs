@@ -112,6 +112,8 @@ pub(crate) fn each_entry<R: Read, E>(
             return Err(unreadable(io::Error::other(problem)));
         }
 
+        // `take` pauses the recording of headers. It resumes only after the content that `visit`
+        // left unread has been skipped, so that no content counts as a header.
         visit(&mut entry, &headers.take().unwrap_or_default())?;
         io::copy(&mut entry, &mut io::sink()).map_err(unreadable)?;
         headers.replace(Some(Vec::new()));

@@ -127,8 +127,9 @@ impl ImageStore {
         limits: &UnpackLimits,
     ) -> Result<Vec<PathBuf>, UnpackError> {
         let lock_error = |cause| UnpackError::Lock { image: image.manifest.clone(), cause };
+        // The lock keeps garbage collection from removing the blobs and layers.
         let _shared = self.lock_shared().map_err(lock_error)?;
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         let mut roots = Vec::new();
         for layer in &image.layers {
             let failed = |cause| UnpackError::Layer {
@@ -136,11 +137,11 @@ impl ImageStore {
                 layer: layer.blob.digest.clone(),
                 cause,
             };
-            bytes += self.ensure_layer(layer, limits).map_err(failed)?;
+            total_bytes += self.ensure_layer(layer, limits).map_err(failed)?;
             roots
                 .push(self.mount_layer(&layer.diff_id).map_err(LayerError::Mount).map_err(failed)?);
 
-            if bytes > limits.max_bytes {
+            if total_bytes > limits.max_bytes {
                 return Err(UnpackError::TooLarge {
                     image: image.manifest.clone(),
                     limit: limits.max_bytes,

@@ -95,6 +95,7 @@ impl RegistryClient {
             .tls_backend_preconfigured(tls::config(&settings.authorities_pem)?)
             // Also applies to token servers and redirects.
             .https_only(!settings.plain_http)
+            // `RedirectingClient` follows redirects instead, without leaking credentials.
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
 
@@ -215,6 +216,8 @@ impl RegistryClient {
         check_status(self.send_once(url, request()).await?).await
     }
 
+    /// Sends a request and follows its redirects. Only requests to the registry itself carry the
+    /// current credentials. The caller checks the response's status.
     async fn send_once(
         &self,
         url: &Url,
@@ -228,8 +231,8 @@ impl RegistryClient {
         )
         .await?;
 
-        // The registry itself authorized the request, so a presigned URL may have expired. A retry
-        // gets a new one.
+        // The registry has authorized the request and redirected it to its storage, so the
+        // presigned URL may have expired. This error causes a retry, which gets a new one.
         if response.status() == StatusCode::FORBIDDEN && !self.is_registry_origin(response.url()) {
             let store = response.url().host_str().unwrap_or_default();
             return Err(RegistryError::Interrupted(format!(

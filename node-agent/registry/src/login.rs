@@ -54,6 +54,8 @@ impl AuthChallenge {
         all.min_by_key(|challenge| *challenge == AuthChallenge::Basic)
     }
 
+    /// Parses one `WWW-Authenticate` header, preferring a bearer challenge to a basic one. Returns
+    /// `None` if it has neither, or no valid URL of a token server.
     fn parse(header: &str, scope: &str) -> Option<AuthChallenge> {
         let challenges = http_auth::parse_challenges(header).ok()?;
         let find = |scheme| {
@@ -63,18 +65,18 @@ impl AuthChallenge {
             return find("basic").map(|_| AuthChallenge::Basic);
         };
 
-        let value = |wanted| {
+        let parameter = |wanted| {
             let found = bearer.params.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
             found.map(|(_, value)| value.to_unescaped())
         };
-        let mut url = Url::parse(&value("realm")?).ok()?;
-        let named = value("scope").unwrap_or_default();
+        let mut url = Url::parse(&parameter("realm")?).ok()?;
+        let challenge_scopes = parameter("scope").unwrap_or_default();
 
-        if let Some(service) = value("service") {
+        if let Some(service) = parameter("service") {
             url.query_pairs_mut().append_pair("service", &service);
         }
-        let others = named.split_whitespace().filter(|named| *named != scope);
-        let scopes = scope.split_whitespace().chain(others);
+        let extra_scopes = challenge_scopes.split_whitespace().filter(|named| *named != scope);
+        let scopes = scope.split_whitespace().chain(extra_scopes);
         url.query_pairs_mut().extend_pairs(scopes.map(|scope| ("scope", scope)));
 
         Some(AuthChallenge::Bearer(url))
@@ -87,15 +89,16 @@ impl AuthChallenge {
         http: &RedirectingClient,
         login: Option<&Login>,
     ) -> Result<RequestAuth, RegistryError> {
-        let password = login.cloned().map_or(RequestAuth::Anonymous, RequestAuth::Basic);
-        let AuthChallenge::Bearer(url) = self else { return Ok(password) };
+        let basic_auth = login.cloned().map_or(RequestAuth::Anonymous, RequestAuth::Basic);
+        let AuthChallenge::Bearer(url) = self else { return Ok(basic_auth) };
         let token_response = with_timeout(
             RESPONSE_TIMEOUT,
-            http.follow(password.add_to(http.inner.get(url)).build()?),
+            http.follow(basic_auth.add_to(http.inner.get(url)).build()?),
         )
         .await?;
         let token_response: Value =
             serde_json::from_slice(&body(check_status(token_response).await?).await?)?;
+        // The token specification allows either name for the field.
         let token = ["token", "access_token"]
             .iter()
             .filter_map(|key| token_response[key].as_str())

@@ -81,6 +81,8 @@ impl Repository {
         self.registry.with_retries(|| self.try_fetch_verified(&url, accept, expected)).await
     }
 
+    /// Makes one attempt to fetch a document. Verifies it against the `expected` digest or, without
+    /// one, against the digest that the registry's response states, if any.
     async fn try_fetch_verified(
         &self,
         url: &Url,
@@ -97,11 +99,10 @@ impl Repository {
             return Err(RegistryError::Malformed(why.into()));
         }
 
-        let promised =
-            header(&response, "docker-content-digest").and_then(|text| text.parse().ok());
+        let stated = header(&response, "docker-content-digest").and_then(|text| text.parse().ok());
         let bytes = body(response).await?;
         let actual = Digest::of(&bytes);
-        match expected.cloned().or(promised) {
+        match expected.cloned().or(stated) {
             Some(expected) if expected != actual => {
                 Err(RegistryError::Mismatch { expected, actual })
             }

@@ -54,12 +54,14 @@ impl RegistryClient {
         Ok(serde_json::from_slice::<SearchResponse>(&self.read(url).await?)?.results)
     }
 
-    /// Reads all pages of a registry's paginated list of tags or repository names.
+    /// Reads all pages of a registry's paginated list of tags or repository names. `key` is the
+    /// JSON field that holds the names.
     async fn list(&self, mut url: Url, key: &str) -> Result<Vec<String>, RegistryError> {
         let mut names = Vec::new();
         for _ in 0..PAGES_MAX {
             let response =
                 self.with_retries(|| self.send(Method::GET, &url, |request| request)).await?;
+            // The header has the form `<URL>; rel="next"`, and the last page has none.
             let next = header(&response, "link")
                 .and_then(|link| url.join(link.split(['<', '>']).nth(1)?).ok());
             let page: Value = serde_json::from_slice(&body(response).await?)?;

@@ -98,7 +98,7 @@ impl Repository {
         digests: &[Digest],
         keys: &TrustedKeys,
     ) -> Result<(), RegistryError> {
-        let mut others = 0;
+        let mut rejected_count = 0;
         for digest in digests {
             for signature in self.signatures(digest).await? {
                 let content = self.document(&signature.digest).await?;
@@ -109,11 +109,11 @@ impl Repository {
                 if approved {
                     return Ok(());
                 }
-                others += 1;
+                rejected_count += 1;
             }
         }
 
-        Err(RegistryError::Unsigned(others))
+        Err(RegistryError::Unsigned(rejected_count))
     }
 
     /// Returns the blobs that may be cosign signatures of an image manifest. Sorted smallest first,

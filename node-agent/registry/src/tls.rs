@@ -64,7 +64,9 @@ impl ServerCertVerifier for RegistryCertVerifier {
             now,
             self.algorithms.all,
         ) {
-            // An expired certificate has a different error and is still rejected.
+            // rustls reports a CA certificate that is used as a server's as `Other`. Accept it if
+            // the user supplied exactly that certificate. An expired one has a different error, and
+            // is still rejected.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.own.contains(server) => {}
             verified => verified?,

@@ -258,14 +258,14 @@ impl Bundle {
             files: self.upper_dir(),
             tmpfs: None,
         };
-        let mut all = vec![root];
+        let mut filesystems = vec![root];
 
-        // The shim reports invalid mounts.
+        // Invalid mounts are ignored here, because the shim reports them.
         let plans =
             plan_mounts(self.spec.mounts().as_deref().unwrap_or_default()).unwrap_or_default();
         for plan in plans.into_iter().filter(|plan| plan.kind == MountKind::Tmpfs) {
-            let mount = self.writable_dir.join(format!("tmpfs-{}", all.len()));
-            all.push(Filesystem {
+            let mount = self.writable_dir.join(format!("tmpfs-{}", filesystems.len()));
+            filesystems.push(Filesystem {
                 destination: plan.destination.clone(),
                 files: mount.clone(),
                 mount,
@@ -273,7 +273,7 @@ impl Bundle {
             });
         }
 
-        all
+        filesystems
     }
 
     /// The file system that holds [`Bundle::upper_dir`].

@@ -123,7 +123,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Receives one JSON message and its attached file descriptors.
+    /// Receives one JSON message and its attached file descriptors. The message is `None` if the
+    /// peer has closed the connection.
     pub(crate) fn receive_with<M: DeserializeOwned>(
         &self,
     ) -> io::Result<(Option<M>, Vec<OwnedFd>)> {

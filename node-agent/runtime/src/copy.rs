@@ -192,15 +192,18 @@ fn enter_running(bundle: &Bundle, init: ProcessId) -> Result<(), Box<dyn Error>>
     Ok(())
 }
 
-/// Chroots into the root filesystem of an exited container.
+/// Chroots into the root filesystem of an exited container, which no longer has its mounts. Fails
+/// if the path to copy, `wanted`, lies in one of those, and warns of any below it.
 fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
     for mount in mount_points(bundle) {
-        let gone =
+        let message =
             format!("{} is no longer mounted because the container has exited", mount.display());
         if wanted.starts_with(mount) {
-            return Err(format!("{gone}; use `clusterctl volume export` to save a volume").into());
+            return Err(
+                format!("{message}; use `clusterctl volume export` to save a volume").into()
+            );
         } else if mount.starts_with(wanted) {
-            print_stderr(&gone);
+            print_stderr(&message);
         }
     }
 

@@ -108,19 +108,22 @@ impl DeviceNumbers {
 }
 
 impl Chooser<'_> {
-    /// Creates a file system with the minor number `all[index]`, or with any if that one is missing
-    /// or taken. The others in `all` stay available.
+    /// Creates a file system with the minor number `minors[index]`, or with any if that one is
+    /// missing or taken. The other `minors` stay available.
     pub(crate) fn create<E: From<OsError>>(
         &mut self,
-        all: &[u32],
+        minors: &[u32],
         index: usize,
         create: impl Fn() -> Result<OwnedFd, E>,
     ) -> Result<OwnedFd, E> {
-        let Some(wanted) = all.get(index) else { return create() };
+        let Some(wanted) = minors.get(index) else { return create() };
+        // The deadline starts when the number's placeholder is first released. A released number
+        // may take a moment to become free, so that is worth retrying. Without a deadline, this
+        // process has never held the number, and another file system has it.
         let mut deadline = None;
 
         loop {
-            self.0.occupy(all).context("occupy device numbers")?;
+            self.0.occupy(minors).context("occupy device numbers")?;
             if self.0.held.remove(wanted).is_some() {
                 deadline.get_or_insert_with(|| Instant::now() + RELEASE_TIMEOUT);
                 let mount = create()?;
@@ -161,28 +164,33 @@ impl Pool {
     /// Occupies all free numbers up to the last reserved one, or else up to the highest in
     /// `wanted`.
     fn occupy(&mut self, wanted: &[u32]) -> io::Result<()> {
-        let span = || Some(*wanted.iter().min()?..=*wanted.iter().max()?);
-        let Some(range) = self.reserved.clone().or_else(span) else { return Ok(()) };
+        let wanted_range = || Some(*wanted.iter().min()?..=*wanted.iter().max()?);
+        let Some(range) = self.reserved.clone().or_else(wanted_range) else { return Ok(()) };
 
-        let mut batch = Vec::new();
+        // Each placeholder takes the lowest free number, but finding out which is slow. So below
+        // the range, they are created in batches, and only the one after each batch is checked. If
+        // that is still below the range, so is the batch.
+        let mut unchecked = Vec::new();
         loop {
-            let reached = self.keep(placeholder()?, &range)?;
-            if reached < *range.start() {
-                self.below.append(&mut batch);
+            let newest_minor = self.keep(placeholder()?, &range)?;
+            if newest_minor < *range.start() {
+                self.below.append(&mut unchecked);
             }
-            for earlier in batch {
-                // A later one is lower only if a number has just become free, which a reservation
-                // must catch.
-                if self.keep(earlier, &range)? >= *range.end() && self.reserved.is_none() {
+            for earlier_placeholder in unchecked {
+                // The rest of the batch is beyond the range, unless a lower number has just become
+                // free. Only a reservation must catch that.
+                if self.keep(earlier_placeholder, &range)? >= *range.end()
+                    && self.reserved.is_none()
+                {
                     break;
                 }
             }
-            if reached >= *range.end() {
+            if newest_minor >= *range.end() {
                 return Ok(());
             }
 
-            let count = if reached < *range.start() { BATCH } else { 0 };
-            batch = (0..count).map(|_| placeholder()).collect::<io::Result<_>>()?;
+            let batch_size = if newest_minor < *range.start() { BATCH } else { 0 };
+            unchecked = (0..batch_size).map(|_| placeholder()).collect::<io::Result<_>>()?;
         }
     }
 

@@ -88,7 +88,8 @@ struct DeviceNode {
     gid: u32,
 }
 
-/// Creates a device listed in the OCI spec, including its parent directories.
+/// Creates a device listed in the OCI spec, including its parent directories. `owner` is the host
+/// ID of the container's root user, by which the device's own IDs are shifted.
 fn create_spec_device(
     dev: BorrowedFd<'_>,
     device: &LinuxDevice,

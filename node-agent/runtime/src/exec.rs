@@ -141,6 +141,8 @@ impl Exec {
         Ok(exec)
     }
 
+    /// Sends the command to the exec helper, and waits until it has started. Returns the caller's
+    /// ends of its stdio: pipes that are created here, or a PTY master that the helper sends back.
     fn send_job(&self, job: ExecJob) -> Result<ExecStdio, ExecError> {
         let (ours, theirs) = match job.request.terminal {
             Some(_) => (None, Vec::new()),

@@ -105,9 +105,9 @@ impl Init<'_> {
         Ok(program.map_or_else(|| self.resolve_program(), Ok)?.execute()?)
     }
 
-    /// Sets up the container and resolves its command. Returns `None` for the main container of a
-    /// multi-container task, whose command is resolved at start because an init container may
-    /// provide it.
+    /// Sets up the container and resolves its command. Returns `None` for a blank init, which has
+    /// no command, and for the main container of a multi-container task, whose command is resolved
+    /// at start because an init container may provide it.
     fn prepare(&self, joiner: CgroupJoiner) -> Result<Option<ResolvedCommand>, Refusal> {
         become_session_leader().context("start a session")?;
         // Join the cgroup first, so that setup is charged to the container and the cgroup namespace

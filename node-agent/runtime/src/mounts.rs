@@ -195,6 +195,7 @@ impl Options {
                 "idmap" | "ridmap" => options.bind.idmapped = true,
                 // Dray-specific option.
                 NO_SYMLINKS => options.bind.no_symlinks = true,
+                // These are the defaults.
                 "rw" | "suid" | "dev" | "exec" | "relatime" | "defaults" | "newinstance" => {}
                 "private" | "rprivate" | "slave" | "rslave" => {}
                 other => options.data.push(split_data(other)),

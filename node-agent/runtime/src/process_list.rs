@@ -81,19 +81,22 @@ impl Cgroup {
 fn read_process(process: &Process) -> Option<(i32, ProcessInfo)> {
     let stat = process.stat().ok()?;
     let status = read_proc_file(process, "status", STATUS_BYTES_MAX)?;
-    let numbers =
+    let status_values =
         |key| Some(status.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace());
     let command = read_proc_file(process, "cmdline", COMMAND_BYTES_MAX)?
         .replace('\0', " ")
         .trim_end()
         .to_owned();
 
-    let facts = ProcessInfo {
-        pid: numbers("NSpid:")?.next_back()?.parse().ok()?,
+    let info = ProcessInfo {
+        // `NSpid` has the PID in each nested namespace, and ends with the container's.
+        pid: status_values("NSpid:")?.next_back()?.parse().ok()?,
+        // The caller fills this in, once it knows the container PIDs of all processes.
         parent: 0,
         uid: to_container_id(
             &read_proc_file(process, "uid_map", STATUS_BYTES_MAX)?,
-            numbers("Uid:")?.nth(1)?.parse().ok()?,
+            // The second value is the effective UID.
+            status_values("Uid:")?.nth(1)?.parse().ok()?,
         )?,
         state: stat.state,
         threads: stat.num_threads.unsigned_abs(),
@@ -103,7 +106,7 @@ fn read_process(process: &Process) -> Option<(i32, ProcessInfo)> {
         program: stat.comm,
     };
 
-    Some((stat.ppid, facts))
+    Some((stat.ppid, info))
 }
 
 /// Translates a host UID to a container UID using the contents of a `uid_map` (user_namespaces(7)).

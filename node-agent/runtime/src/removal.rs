@@ -79,7 +79,8 @@ impl Level {
     }
 
     /// Removes this directory's entries until it reaches a non-empty subdirectory, which it opens
-    /// and returns.
+    /// and returns. The caller empties that one and calls again. Returns `None` once this directory
+    /// is empty.
     fn clear(&mut self) -> Result<Option<Self>, Errno> {
         if let Some(emptied) = self.child.take() {
             remove(self.entries.fd()?, &emptied, AtFlags::REMOVEDIR)?;
@@ -94,11 +95,13 @@ impl Level {
                 continue;
             }
 
-            let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-            let below = openat2(self.entries.fd()?, name, DIRECTORY, Mode::empty(), inside)?;
+            let stay_inside =
+                ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+            let subdirectory =
+                openat2(self.entries.fd()?, name, DIRECTORY, Mode::empty(), stay_inside)?;
             self.child = Some(name.to_owned());
 
-            return Self::new(below).map(Some);
+            return Self::new(subdirectory).map(Some);
         }
 
         Ok(None)

@@ -160,6 +160,8 @@ fn empty_dir(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
     )
 }
 
+/// Appends the steps for one of the container's mounts, with a detached mount for each step that
+/// attaches one.
 fn prepare_mount(
     bundle: &Bundle,
     plan: MountPlan,
@@ -168,6 +170,7 @@ fn prepare_mount(
 ) -> Result<(), RootfsError> {
     let owner = bundle.root_id();
     let mount = match &plan.kind {
+        // These belong to the container's namespaces, so init has to create them.
         MountKind::Kernel(fs) => {
             let action =
                 MountAction::Create { fs: *fs, attributes: plan.attributes, data: plan.data };
@@ -181,10 +184,14 @@ fn prepare_mount(
         )?,
         MountKind::Cgroup => return cgroup_mounts(&bundle.cgroup, &plan, owner, steps),
         MountKind::Tmpfs => {
-            let own =
-                bundle.filesystems().into_iter().find(|own| own.tmpfs.as_ref() == Some(&plan));
+            // The agent has already mounted the tmpfs on the node, where a migration reads it.
+            let filesystem = bundle
+                .filesystems()
+                .into_iter()
+                .find(|filesystem| filesystem.tmpfs.as_ref() == Some(&plan));
             clone_mount(
-                &own.ok_or(Errno::NOENT)
+                &filesystem
+                    .ok_or(Errno::NOENT)
                     .path_context("find the tmpfs for", &plan.destination)?
                     .mount,
             )?
@@ -336,19 +343,19 @@ fn cgroup_mounts(
 ) -> Result<(), RootfsError> {
     let attr = MountAttr::set(plan.attributes | libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC);
     let mut push = |destination, mount| steps.attach(destination, MountBacking::Bind, mount);
-    if let Some(only) = cgroup.unified() {
-        push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);
+    if let Some(unified) = cgroup.unified() {
+        push(plan.destination.clone(), bind(&unified.dir, BindOptions::default(), attr)?);
         return Ok(());
     }
 
     // Hide `devices` and `blkio`: their use varies by node, and a container must have the same
     // mounts on every node.
-    let shown = cgroup
-        .hierarchies
-        .iter()
-        .filter(|h| !matches!(h.controllers[..], [Controller::Devices | Controller::Io]));
-    let named: Vec<(&Hierarchy, &OsStr)> =
-        shown.filter_map(|h| Some((h, h.mount_point.file_name()?))).collect();
+    let visible = cgroup.hierarchies.iter().filter(|hierarchy| {
+        !matches!(hierarchy.controllers[..], [Controller::Devices | Controller::Io])
+    });
+    let named: Vec<(&Hierarchy, &OsStr)> = visible
+        .filter_map(|hierarchy| Some((hierarchy, hierarchy.mount_point.file_name()?)))
+        .collect();
     let data =
         [("mode".to_owned(), Some("755".to_owned())), ("size".to_owned(), Some("64k".to_owned()))];
     let directory = tmpfs(&plan.destination, &data, NOSUID_NODEV_NOEXEC, owner)?;

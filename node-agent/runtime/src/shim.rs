@@ -135,9 +135,11 @@ fn log_failure<T>(what: &str, result: Result<T, impl std::error::Error>) {
 }
 
 impl Shim {
+    /// Detaches from the agent and loads the container's configuration. The container itself is
+    /// created by a later request.
     fn new(args: &[String]) -> Result<Self, ShimError> {
-        let [a, dir, b, run_dir] = args else { return Err(ShimError::Usage) };
-        if a != "--instance-dir" || b != "--run-dir" {
+        let [dir_flag, dir, run_dir_flag, run_dir] = args else { return Err(ShimError::Usage) };
+        if dir_flag != "--instance-dir" || run_dir_flag != "--run-dir" {
             return Err(ShimError::Usage);
         }
 
@@ -146,12 +148,14 @@ impl Shim {
         let mut bundle = read_spec(Path::new(dir))?;
         bundle.load_secret_env().context("read the secret environment variables")?;
 
-        let own = i32::try_from(std::process::id()).ok().and_then(ProcessId::of);
-        let own = own.ok_or(io::ErrorKind::NotFound).context("find the shim process in /proc")?;
+        let shim_process = i32::try_from(std::process::id()).ok().and_then(ProcessId::of);
+        let shim_process = shim_process
+            .ok_or(io::ErrorKind::NotFound)
+            .context("find the shim process in /proc")?;
         let mut shim = Self {
             dir: dir.into(),
             run_dir: run_dir.into(),
-            state: ShimState::new(bundle.instance.clone(), own),
+            state: ShimState::new(bundle.instance.clone(), shim_process),
             bundle,
             listener,
             peers: Vec::new(),
@@ -177,9 +181,12 @@ impl Shim {
         Ok(shim)
     }
 
+    /// Serves events until a shutdown has been requested and the container's init is gone.
     fn run_loop(mut self) -> Result<(), ShimError> {
         while !(self.shutting_down && self.init.is_none()) {
             self.poll_once()?;
+            // A restore runs here, not in its request's handler, so that the agent gets its reply
+            // first. The restore's hooks keep serving events.
             if self.state.phase == ContainerPhase::Restoring
                 && let Some(restore) = self.prepared.take()
             {
@@ -187,14 +194,15 @@ impl Shim {
             }
         }
 
+        // A waiter is about to delete the container, whose state then needn't reach the disk.
         if self.shutdown_waiters.is_empty() {
             self.sync_now();
         }
 
-        let end = ShimReply::Done { state: Box::new(self.state) };
+        let reply = ShimReply::Done { state: Box::new(self.state) };
         // Ignore send errors: a waiter may have disconnected.
         for peer in self.shutdown_waiters.iter() {
-            let _ = peer.send(&end);
+            let _ = peer.send(&reply);
         }
 
         Ok(())

@@ -319,6 +319,8 @@ fn rlimit(kind: PosixRlimitType, soft: u64, hard: u64) -> PosixRlimit {
     limit.build().unwrap_or_else(|error| unreachable!("every field is set: {error}"))
 }
 
+/// Returns the default capabilities with the workload's changes. Drops are applied first, so a
+/// workload can drop `ALL` and add a few.
 fn capabilities(overrides: &SpecOverrides) -> Result<LinuxCapabilities, SpecError> {
     let mut set = default_capabilities();
     for name in &overrides.drop_capabilities {

@@ -15,7 +15,8 @@ pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)
     let flags =
         OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let master = openat(CWD, "/dev/pts/ptmx", flags, Mode::empty())?;
-    // The container's root user may have replaced the node.
+    // The container's root user may have replaced the device node, which is also why it was opened
+    // without blocking. The real one has the numbers 5:2.
     let stat = fstat(&master)?;
     let is_ptmx = FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice
         && (major(stat.st_rdev), minor(stat.st_rdev)) == (5, 2);
@@ -26,8 +27,8 @@ pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)
     rustix::io::ioctl_fionbio(&master, false)?;
     unlockpt(&master)?;
 
-    // Unlike open(2), this call would keep `O_CLOEXEC` among the open file's flags, where a restore
-    // can't put it.
+    // `O_CLOEXEC` is set separately. Unlike open(2), this ioctl would keep it among the open file's
+    // flags, where a restore can't put it.
     let slave = ioctl_tiocgptpeer(&master, OpenptFlags::RDWR | OpenptFlags::NOCTTY)?;
     rustix::io::fcntl_setfd(&slave, rustix::io::FdFlags::CLOEXEC)?;
     let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };

@@ -102,6 +102,8 @@ impl ServiceTable {
     fn put(&mut self, service_ip: Ipv4Addr, service: &Service) -> io::Result<()> {
         let backends = backend_table(service);
         let backend_count = u32::try_from(backends.len()).map_err(io::Error::other)?;
+        // The new backends get keys of their own, so the old ones stay valid until the entry
+        // changes.
         let generation = match self.installed.get(&service_ip) {
             Some(known) => known.entry.generation.wrapping_add(1),
             None => 0,

@@ -45,13 +45,13 @@ pub(crate) fn continue_totals(
     write_json(&machine.instance_run_dir(member).join(FILE), &Arrival { carried, own })
 }
 
-/// Returns a container's usage, and what this node has counted.
+/// Returns a container's usage, and its counters since it was created or restored on this node.
 fn read_own(
     machine: &Machine,
     member: &InstanceContainer,
     links: &Links,
 ) -> Result<(CgroupUsage, Totals)> {
-    let created = machine.instance_dir(member).join(SPEC_FILE).metadata()?;
+    let spec_file = machine.instance_dir(member).join(SPEC_FILE).metadata()?;
     let usage = machine.cgroup(member).usage()?;
     let mut counters = BTreeMap::from([
         (Counter::CpuUs, usage.cpu_us),
@@ -63,11 +63,11 @@ fn read_own(
         (Counter::OomKills, usage.oom_kills),
     ]);
 
-    if let Some(stalls) = usage.pressure {
+    if let Some(pressure) = usage.pressure {
         counters.extend([
-            (Counter::CpuPressureUs, stalls.cpu_us),
-            (Counter::MemoryPressureUs, stalls.memory_us),
-            (Counter::IoPressureUs, stalls.io_us),
+            (Counter::CpuPressureUs, pressure.cpu_us),
+            (Counter::MemoryPressureUs, pressure.memory_us),
+            (Counter::IoPressureUs, pressure.io_us),
         ]);
     }
 
@@ -91,5 +91,6 @@ fn read_own(
         ]);
     }
 
-    Ok((usage, Totals { started_s: created.mtime().unsigned_abs(), counters }))
+    // The spec file is written when the container is created.
+    Ok((usage, Totals { started_s: spec_file.mtime().unsigned_abs(), counters }))
 }

@@ -81,18 +81,22 @@ pub(crate) fn cpu_shares(Resources { requests, limits }: Resources) -> u64 {
     millis.map_or(UNRESERVED_SHARES, |millis| (millis.0 * 1024 / 1000).max(2))
 }
 
+/// Applies `change` to the list of instances that are being dumped or restored, and then gives
+/// every container on the node the CPU class that follows from it.
 fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<InstanceId>)) {
     let Priorities { freezing, idled_at } = &mut *PRIORITIES.lock();
     change(freezing);
-    let yields = |id: &InstanceId| !freezing.is_empty() && !freezing.contains(id);
-    idled_at.retain(|id, at| yields(id) && at.elapsed() < IDLE_REFRESH_INTERVAL);
+    let must_yield = |id: &InstanceId| !freezing.is_empty() && !freezing.contains(id);
+    // `idled_at` saves the cgroup writes for instances that are already idle. Its entries expire,
+    // because a restarted container leaves the idle class.
+    idled_at.retain(|id, since| must_yield(id) && since.elapsed() < IDLE_REFRESH_INTERVAL);
 
     for task in node.assignment().owned_and_incoming() {
         let id = task.instance();
         if idled_at.contains_key(&id) {
             continue;
         }
-        if yields(&id) {
+        if must_yield(&id) {
             idled_at.insert(id.clone(), Instant::now());
         }
 

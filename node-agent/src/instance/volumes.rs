@@ -307,8 +307,9 @@ fn volume_mount(machine: &Machine, task: &TaskAssignment, wanted: &VolumeMount) 
     Ok(bind_exclusive(&source, Path::new(&wanted.mount_path), wanted.read_only))
 }
 
-/// Mounts a volume, creating it if it is new. A previously used volume that is missing is an error
-/// and is never recreated empty.
+/// Mounts a volume, creating it if it is new, and grows it to its assigned size if possible. A
+/// previously used volume that is missing is an error and is never recreated empty. `minor` is the
+/// preferred number of its loop device.
 fn open(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
     local.finish_replication()?;
     ensure!(

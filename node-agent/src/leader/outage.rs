@@ -18,7 +18,8 @@ const EXPIRED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }: SessionContext) {
     loop {
         tokio::time::sleep(LEASE_CHECK_INTERVAL).await;
-        // The extended lease starts before the other nodes were queried.
+        // An extension counts from before the peers were asked, because their answers say nothing
+        // about any later time.
         let asked_ms = boot_ms();
         let lease = contact.current();
         if !lease.needs_peers(asked_ms) {
@@ -36,6 +37,7 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }:
             contact.extend(asked_ms);
             node.send(NodeMessage::LeaseRenewed).await;
         } else if !contact.is_valid(0) {
+            // The node's own lease has already expired, so ask less often.
             tokio::time::sleep(EXPIRED_CHECK_INTERVAL).await;
         }
     }

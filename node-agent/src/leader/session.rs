@@ -43,44 +43,50 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maintains a session with the leader for the lifetime of the agent, reconnecting as needed.
-pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
+pub(crate) async fn run_sessions(agent: SessionContext, sources: ReportSources) {
     let machine = &agent.machine;
-    let mut search = LeaderDiscovery::new(
+    let mut discovery = LeaderDiscovery::new(
         machine.credentials.clone(),
         &machine.config.schedulers,
         0,
         |endpoint| endpoint,
     );
 
-    let mut refusals = BTreeSet::new();
+    let mut logged_refusals = BTreeSet::new();
     let mut is_on_hold = false;
     loop {
-        search.set_schedulers(agent.node.schedulers(&machine.config.schedulers));
-        let attached = attach(&agent, &mut search, update.clone(), is_on_hold).await;
+        discovery.set_schedulers(agent.node.schedulers(&machine.config.schedulers));
+        let attached = attach(&agent, &mut discovery, sources.clone(), is_on_hold).await;
         let refusal =
             attached.as_ref().err().and_then(|error| error.downcast_ref::<DiscoveryError>());
+        // A cluster whose Raft log has lost entries is *on hold*, and wants the node's assignment
+        // in the next hello. Only then may a hello be that large, so a refusal for its size ends
+        // the attempts to send it.
         is_on_hold |= refusal.is_some_and(DiscoveryError::is_on_hold);
         is_on_hold &= !refusal.is_some_and(DiscoveryError::is_too_large);
 
         match attached {
             Ok(mut session) => {
-                refusals = BTreeSet::new();
+                logged_refusals = BTreeSet::new();
                 is_on_hold = false;
-                let ended = session.run().await;
-                let ended = ended
+                let outcome = session.run().await;
+                let reason = outcome
                     .err()
                     .unwrap_or_else(|| anyhow::anyhow!("the scheduler closed the session"));
-                tracing::warn!("disconnected from the leader: {ended:#}");
+                tracing::warn!("disconnected from the leader: {reason:#}");
                 drop(session);
 
-                let has_disk = |now: &Option<ProbeFailures>| {
-                    now.as_ref().is_none_or(|now| !now.contains_key(&NodeProbe::Disk))
+                let is_disk_healthy = |failures: &Option<ProbeFailures>| {
+                    failures
+                        .as_ref()
+                        .is_none_or(|failures| !failures.contains_key(&NodeProbe::Disk))
                 };
-                // The probes run as long as the agent.
-                let _ = update.failures.clone().wait_for(has_disk).await;
+                // A node whose disk has failed stays disconnected, so that its tasks fail over. The
+                // wait can't fail, because the probes run as long as the agent.
+                let _ = sources.failures.clone().wait_for(is_disk_healthy).await;
             }
             Err(error) => match error.downcast_ref().and_then(DiscoveryError::permanent_refusal) {
-                Some(message) if refusals.insert(message.clone()) => {
+                Some(message) if logged_refusals.insert(message.clone()) => {
                     tracing::error!(
                         "a scheduler rejected this agent; leaving containers, images and volumes \
                          untouched: {message}"
@@ -90,17 +96,20 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
             },
         }
 
-        search.back_off().await;
+        discovery.back_off().await;
     }
 }
 
+/// Sends the node's hello to the leader, and starts a session. If the cluster `is_on_hold`, the
+/// hello includes the node's last assignment.
 async fn attach(
     agent: &SessionContext,
-    search: &mut LeaderDiscovery,
-    mut update: ReportSources,
+    discovery: &mut LeaderDiscovery,
+    mut sources: ReportSources,
     is_on_hold: bool,
 ) -> Result<Session> {
-    update.shares.mark_unchanged();
+    // The hello lists the shared paths that are mounted now. Any later change ends the session.
+    sources.shares.mark_unchanged();
     let hello = Hello::new(agent.machine.config.name.clone(), agent.machine.current_info());
     let volumes = agent.machine.blocking(stored_volumes).await;
     // The list only adds volumes to the Raft log, so omitting it is safe. A node with a bad disk
@@ -114,7 +123,7 @@ async fn attach(
         BTreeMap::new()
     });
 
-    let stored = |image: &Metadata| {
+    let describe_volume = |image: &Metadata| {
         let modified_ms =
             image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000);
         StoredVolume {
@@ -122,13 +131,13 @@ async fn attach(
             modified_ms: u64::try_from(modified_ms).unwrap_or(0),
         }
     };
-    let volumes = volumes.into_iter().map(|(dir, image)| (dir, stored(&image))).collect();
+    let volumes = volumes.into_iter().map(|(dir, image)| (dir, describe_volume(&image))).collect();
 
     let assignment = if is_on_hold { Some(last_assignment(agent).await) } else { None };
     let hello = Hello { seen: agent.node.assignment().position, volumes, assignment, ..hello };
     let LeaderSession { scheduler, sender, receiver } =
-        search.attach(hello, WELCOME_TIMEOUT).await?;
-    let session = Session::start(agent.clone(), sender, receiver, update).await?;
+        discovery.attach(hello, WELCOME_TIMEOUT).await?;
+    let session = Session::start(agent.clone(), sender, receiver, sources).await?;
     tracing::info!(scheduler, "connected to the leader");
 
     Ok(session)
@@ -171,6 +180,8 @@ struct Sent {
 }
 
 impl Session {
+    /// Waits for the leader's welcome message, checks it, and applies the node's addresses and
+    /// lease duration from it.
     async fn start(
         agent: SessionContext,
         outgoing: mpsc::Sender<AgentMessage>,
@@ -184,8 +195,8 @@ impl Session {
             bail!("scheduler did not send a welcome message");
         };
 
-        // The scheduler has already checked the log position. Check again, because this node's
-        // containers are at stake.
+        // The leader's Raft log must continue the one that this node has seen. The scheduler has
+        // already checked that, but this node's containers are at stake.
         let position =
             welcome.position.context("scheduler's welcome message has no Raft log position")?;
         agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
@@ -207,10 +218,13 @@ impl Session {
         })
     }
 
+    /// Handles the leader's messages, and sends heartbeats and reports. Returns `Ok` if the leader
+    /// closes the stream, and an error if the session must end for any other reason.
     async fn run(&mut self) -> Result<()> {
-        let mut beat = interval(self.heartbeat);
+        let mut heartbeat_tick = interval(self.heartbeat);
         let mut progress_tick = interval(PROGRESS_INTERVAL);
         progress_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The leader may be new, so everything is reported once at the start.
         self.sources.reports.mark_changed();
         self.sources.images.mark_changed();
         self.sources.checkpoints.mark_changed();
@@ -223,9 +237,9 @@ impl Session {
         let mut has_sent_histories = false;
         usage.mark_changed();
 
-        let mut applied = self.agent.deregistration.applied.subscribe();
+        let mut applied_catalog = self.agent.deregistration.applied.subscribe();
         let mut confirmation_requests = self.agent.deregistration.requests.subscribe();
-        applied.mark_changed();
+        applied_catalog.mark_changed();
 
         loop {
             tokio::select! {
@@ -235,10 +249,10 @@ impl Session {
                     Some(message) => self.handle_message(message).await?,
                     None => return Ok(()),
                 },
-                _ = beat.tick() => self.send_heartbeat().await?,
+                _ = heartbeat_tick.tick() => self.send_heartbeat().await?,
                 _ = progress_tick.tick() => {
-                    let now = self.sources.reports.borrow().clone();
-                    self.report_status(now).await?;
+                    let reports = self.sources.reports.borrow().clone();
+                    self.report_status(reports).await?;
                     self.report_progress().await?;
                     self.report(Report {
                         warnings: self.agent.node.take_warnings(),
@@ -246,32 +260,34 @@ impl Session {
                     })
                     .await?;
                 }
-                now = changed(&mut self.sources.reports) => {
-                    let now = now?;
-                    if !now
+                reports = changed(&mut self.sources.reports) => {
+                    let reports = reports?;
+                    // Minor changes wait for the next progress tick, to share a Raft log entry.
+                    if !reports
                         .since(&self.sent.reports)
                         .can_wait(&self.sent.reports, &self.assignment)
                     {
-                        self.report_status(now).await?;
+                        self.report_status(reports).await?;
                     }
                 }
-                now = changed(&mut self.sources.images) => self.report_images(now?).await?,
-                now = changed(&mut self.sources.checkpoints) =>
-                    self.report_checkpoints(now?).await?,
-                now = changed(&mut self.sources.discarded_volumes) =>
-                    self.report_volumes(now?).await?,
-                now = changed(&mut self.sources.replicated_volumes) =>
-                    self.report_replicas(now?).await?,
-                now = changed(&mut self.sources.failures) => self.report_failures(now?).await?,
+                value = changed(&mut self.sources.images) => self.report_images(value?).await?,
+                value = changed(&mut self.sources.checkpoints) =>
+                    self.report_checkpoints(value?).await?,
+                value = changed(&mut self.sources.discarded_volumes) =>
+                    self.report_volumes(value?).await?,
+                value = changed(&mut self.sources.replicated_volumes) =>
+                    self.report_replicas(value?).await?,
+                value = changed(&mut self.sources.failures) => self.report_failures(value?).await?,
+                // Only a new session's hello can tell the leader of this.
                 _ = self.sources.shares.changed() =>
                     bail!("a shared path was mounted or unmounted"),
-                _ = applied.changed() => self.report_catalog(false).await?,
+                _ = applied_catalog.changed() => self.report_catalog(false).await?,
                 _ = confirmation_requests.changed() => self.report_catalog(true).await?,
                 _ = usage.changed() =>
                     has_sent_histories |= self.report_usage(has_sent_histories).await?,
-                now = changed(&mut self.sources.disk_pressure) => {
+                value = changed(&mut self.sources.disk_pressure) => {
                     self.send(AgentMessage::Report(Report {
-                        disk_pressure: now?,
+                        disk_pressure: value?,
                         ..Report::default()
                     }))
                     .await?;
@@ -288,9 +304,9 @@ impl Session {
                 self.forward_assignment(true).await?;
             }
             SchedulerMessage::Diff(diff) => {
-                let meets_peers = !diff.peers.is_empty();
+                let changes_peers = !diff.peers.is_empty();
                 self.assignment.apply(diff)?;
-                self.forward_assignment(meets_peers).await?;
+                self.forward_assignment(changes_peers).await?;
             }
             SchedulerMessage::Histories(histories) => {
                 usage::adopt(&self.sources.usage, histories.import(unix_ms()))
@@ -299,12 +315,14 @@ impl Session {
             SchedulerMessage::CatalogConfirmed(index) => {
                 publish(&self.agent.deregistration.confirmed, index)
             }
-            // Renewing the lease thaws fenced containers, which must wait until the full assignment
-            // has arrived.
+            // Generation zero means that this session's full assignment hasn't arrived yet.
+            // Renewing the lease would thaw fenced containers that it may no longer list.
             SchedulerMessage::HeartbeatAck(_) if self.assignment.generation == 0 => {}
             SchedulerMessage::HeartbeatAck(ack) => {
-                let later = self.pending_heartbeats.split_off(&(ack.sequence + 1));
-                let answered = std::mem::replace(&mut self.pending_heartbeats, later);
+                // An acknowledgment also settles all earlier heartbeats. The lease counts from when
+                // the acknowledged one was sent.
+                let still_pending = self.pending_heartbeats.split_off(&(ack.sequence + 1));
+                let answered = std::mem::replace(&mut self.pending_heartbeats, still_pending);
                 if let Some(sent_ms) = answered.get(&ack.sequence) {
                     self.agent.contact.acknowledge(*sent_ms);
                     self.agent.node.send(NodeMessage::LeaseRenewed).await;
@@ -357,13 +375,13 @@ impl Session {
     /// and a migrating task stays frozen until the agent reaches the new one.
     async fn send_heartbeat(&mut self) -> Result<()> {
         let now_ms = boot_ms();
-        let waits = self
+        let oldest_wait_ms = self
             .pending_heartbeats
             .values()
             .next()
             .map_or(0, |sent_ms| now_ms.saturating_sub(*sent_ms));
-        if Duration::from_millis(waits) > (self.lease / 3).max(self.heartbeat * 2) {
-            bail!("scheduler has not acknowledged a heartbeat for {waits} ms");
+        if Duration::from_millis(oldest_wait_ms) > (self.lease / 3).max(self.heartbeat * 2) {
+            bail!("scheduler has not acknowledged a heartbeat for {oldest_wait_ms} ms");
         }
 
         let is_unanswered = !self.pending_heartbeats.is_empty();

@@ -22,35 +22,37 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a shutdown waits for schedulers that don't respond. They may be shutting down too.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns when no further task can leave the node.
+/// Asks the schedulers to drain this node, and returns when no further task can leave it. Fails if
+/// the shutdown deadline passes first, or the schedulers stop responding. A deadline of zero
+/// disables the drain.
 pub(crate) async fn drain(config: &Config) -> Result<()> {
-    let within = config.maintenance.shutdown_deadline;
-    if within.is_zero() {
+    let limit = config.maintenance.shutdown_deadline;
+    if limit.is_zero() {
         return Ok(());
     }
 
     let credentials = Credentials::load(&config.tls)?;
-    let known = StateStore::open(config)?.read()?.assignment.schedulers.clone();
+    let known_schedulers = StateStore::open(config)?.read()?.assignment.schedulers.clone();
     let schedulers: Vec<SocketAddr> =
-        known.into_iter().chain(config.schedulers.iter().copied()).collect();
+        known_schedulers.into_iter().chain(config.schedulers.iter().copied()).collect();
     let started = Instant::now();
-    let mut answered = Instant::now();
-    let mut last = String::new();
+    let mut last_answer_at = Instant::now();
+    let mut last_message = String::new();
 
-    while started.elapsed() < within {
-        match ask(&credentials, &schedulers, within - started.elapsed().min(within)).await {
+    while started.elapsed() < limit {
+        match ask(&credentials, &schedulers, limit - started.elapsed().min(limit)).await {
             Ok(DrainSelfResponse { ended, message }) => {
-                if message != last {
+                if message != last_message {
                     tracing::info!("{message}");
                 }
                 if ended {
                     return Ok(());
                 }
 
-                answered = Instant::now();
-                last = message;
+                last_answer_at = Instant::now();
+                last_message = message;
             }
-            Err(error) if answered.elapsed() >= OUTAGE_TIMEOUT => {
+            Err(error) if last_answer_at.elapsed() >= OUTAGE_TIMEOUT => {
                 bail!("failed to drain the node: {error:#}")
             }
             Err(_) => {}
@@ -59,7 +61,7 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
         sleep(POLL_INTERVAL).await;
     }
 
-    bail!("the node wasn't drained within {}: {last}", humantime::format_duration(within))
+    bail!("the node wasn't drained within {}: {last_message}", humantime::format_duration(limit))
 }
 
 async fn ask(

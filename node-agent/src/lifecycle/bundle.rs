@@ -74,6 +74,8 @@ struct BundleInputs {
     fetched: FetchedSecrets,
 }
 
+/// Does the blocking part of [`bundle`]. Besides describing the container, this opens its volumes
+/// and provides its secrets.
 fn build(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     let BundleInputs { member, task, layers, contents, root_id, secrets, fetched } = inputs;
     let id = &member.instance;
@@ -96,22 +98,28 @@ fn build(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
     let oom_score_adj =
         Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
 
-    let mut own =
+    let mut spec_overrides =
         SpecOverrides { mounts, limits, oom_score_adj, ..overrides(container, &image, id) };
-    super::cpu_baseline::add_switches(&mut own.env, task.template.cpu_baseline.unwrap_or_default());
-    let init = if container.init { Some(add_init(&mut own, contents)?) } else { None };
+    super::cpu_baseline::add_switches(
+        &mut spec_overrides.env,
+        task.template.cpu_baseline.unwrap_or_default(),
+    );
+    let init_binary =
+        if container.init { Some(add_init(&mut spec_overrides, contents)?) } else { None };
 
     let image_files = ImageFiles::new(&layers);
+    // Volumes that are in use or still arriving must not be written to.
     if contents == VolumeContents::Local {
         fill_volumes(machine, id, container, image_files)?;
     }
-    let spec = build_spec(&Default::default(), &confine(own, container, image_files))?;
+    // The image's configuration is left empty, because `overrides` has already merged it.
+    let spec = build_spec(&Default::default(), &confine(spec_overrides, container, image_files))?;
     let idmap = Some(id_map(root_id, user.as_deref(), image_files)?);
 
     let seeds = seeds(id, task.ip, machine.network()?.spec().resolver, container);
     let mut files = resolve_seed_paths(seeds, image_files);
     files.push(first_generation()?);
-    files.extend(init);
+    files.extend(init_binary);
 
     let instance = runtime_id(&member);
     let cgroup = if container.io_limits == IoLimits::default() {
@@ -129,6 +137,7 @@ fn build(machine: &Machine, inputs: BundleInputs) -> Result<Bundle> {
         writable_bytes: machine.limits.container_files_bytes,
         device_minors: machine.anonymous_minors(task.devices),
         cgroup,
+        // The caller changes this if the task has several containers.
         role: ContainerRole::Standalone,
         logs: LogLimits::default(),
         journal: machine.config.journald.then(|| journal_fields(id, container)),
@@ -180,23 +189,25 @@ fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Moun
     container.host_paths.iter().map(|wanted| host_directory(&machine.config, wanted)).collect()
 }
 
+/// Returns the bind mount for one host path, if this node's configuration allows it.
 fn host_directory(config: &Config, wanted: &HostPath) -> Result<Mount> {
     let Config { host_paths, shared_paths, .. } = config;
     let path = Path::new(&wanted.path);
     let read_only = wanted.read_only;
 
-    let offer = host_paths.iter().chain(shared_paths).find(|offer| offer.path == wanted.path);
-    let offer =
-        offer.with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
+    let allowed = host_paths.iter().chain(shared_paths).find(|allowed| allowed.path == wanted.path);
+    let allowed = allowed
+        .with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
     ensure!(
-        offer.writable || read_only,
+        allowed.writable || read_only,
         "host path {0} is read-only on this node: set `readOnly: true`, or ask the operator to \
          configure \"{0}:rw\"",
         wanted.path
     );
 
     ensure!(path.is_dir(), "host path {} is not a directory on this node", wanted.path);
-    // The scheduler may not have heard of an unmount yet, and isn't asked about a restart.
+    // Check the shared file system here too: the scheduler may not have heard of an unmount yet,
+    // and isn't asked when a container restarts.
     let is_shared = shared_paths.iter().any(|shared| shared.path == wanted.path);
     ensure!(
         !is_shared || mounted_share(path).is_some(),
@@ -232,14 +243,16 @@ pub(super) fn stop_signal(machine: &Machine, image: Option<&ImageAssignment>) ->
     image_config(machine, image).ok()?.stop_signal
 }
 
+/// Merges a container's command, environment and working directory with its image's defaults.
 pub(super) fn overrides(
     container: &Container,
     image: &ImageConfig,
     id: &InstanceId,
 ) -> SpecOverrides {
-    let own = !container.command.is_empty();
-    let entrypoint = if own { &container.command } else { &image.entrypoint };
-    let args = match (container.args.is_empty(), own) {
+    // As in Kubernetes, `command` replaces the image's entrypoint and discards its arguments.
+    let has_command = !container.command.is_empty();
+    let entrypoint = if has_command { &container.command } else { &image.entrypoint };
+    let args = match (container.args.is_empty(), has_command) {
         (false, _) => container.args.clone(),
         (true, true) => Vec::new(),
         (true, false) => image.command.clone(),
@@ -248,13 +261,14 @@ pub(super) fn overrides(
     let hostname = format!("HOSTNAME={}", host_name(container, id));
     let terminal = container.tty.then(|| "TERM=xterm".to_owned());
     let image_env = image.env.iter().map(|(name, value)| format!("{name}={value}"));
-    let own_env = container.env.iter().map(|var| format!("{}={}", var.name, var.value));
+    let container_env = container.env.iter().map(|var| format!("{}={}", var.name, var.value));
     let image_dir = Some(&image.working_dir).filter(|dir| !dir.is_empty());
 
     SpecOverrides {
         entrypoint: Some(entrypoint.clone()),
         args: Some(args),
-        env: [hostname].into_iter().chain(terminal).chain(image_env).chain(own_env).collect(),
+        // Of several entries with one name, the last counts.
+        env: [hostname].into_iter().chain(terminal).chain(image_env).chain(container_env).collect(),
         cwd: container.working_dir.as_ref().or(image_dir).map(PathBuf::from),
         stdin: container.stdin,
         terminal: container.tty,
@@ -325,8 +339,8 @@ fn seeds(
         return Vec::new();
     }
 
-    // The first name is the canonical one. By default, it is one that other namespaces can resolve
-    // too.
+    // In `/etc/hosts`, the first name is the canonical one. Unless the container sets a hostname,
+    // that is the task's full name, which other namespaces can resolve too.
     let mut names: Vec<String> =
         container.hostname.iter().cloned().chain([id.task.to_string(), id.task.short()]).collect();
     names.dedup();

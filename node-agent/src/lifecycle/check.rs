@@ -49,29 +49,35 @@ pub(crate) fn check(
     Ok(found)
 }
 
+/// Checks the container's command, user, working directory and mount points against the image's
+/// files. Each violation names the manifest field that is at fault.
 fn check_files(
     container: &Container,
     image: &ImageConfig,
     files: ImageFiles<'_>,
 ) -> Result<CheckContainerResponse> {
-    let mut own = confine(overrides(container, image, &"any-0@1".parse()?), container, files);
+    // Build the process as a real start would. No check depends on the instance ID.
+    let mut spec_overrides =
+        confine(overrides(container, image, &"any-0@1".parse()?), container, files);
     // Mounts are checked below, each with its field.
-    own.mounts.clear();
-    let process = build_spec(&Default::default(), &own)?
+    spec_overrides.mounts.clear();
+    let process = build_spec(&Default::default(), &spec_overrides)?
         .process()
         .clone()
         .context("OCI spec has no process")?;
     let root = RootView::new(container, files);
 
     let user = container.user.as_ref().unwrap_or(&image.user);
-    let ids = id_map(0, Some(user), files)?;
-    let knows_path =
+    let mapped_ids = id_map(0, Some(user), files)?;
+    // A `PATH` that comes from an outside source has no value yet, so the command can't be looked
+    // up.
+    let is_path_known =
         !container.env.iter().any(|variable| variable.name == "PATH" && variable.source.is_some());
 
-    let command_problem = if knows_path { root.command_problem(&process) } else { None };
+    let command_problem = if is_path_known { root.command_problem(&process) } else { None };
     let mut problems = vec![
         ("command".to_owned(), command_problem),
-        ("user".to_owned(), root.user_problem(user, ids)?),
+        ("user".to_owned(), root.user_problem(user, mapped_ids)?),
         (
             "workingDir".to_owned(),
             root.resolve(process.cwd()).and_then(|dir| file_in_the_way(files, &dir)),
@@ -88,8 +94,9 @@ fn check_files(
         .collect();
 
     let mut warnings = Vec::new();
+    // `u32::MAX` is `(uid_t) -1`, which stands for no ID and can never be mapped.
     let unmapped =
-        used_ids(Some(user), files)?.into_iter().find(|id| !ids.has(*id) && *id != u32::MAX);
+        used_ids(Some(user), files)?.into_iter().find(|id| !mapped_ids.has(*id) && *id != u32::MAX);
     if let Some(id) = unmapped {
         let message = unmapped_id_message(id);
         warnings.push(format!("{message}; files with that ID will be owned by nobody"));
@@ -159,6 +166,8 @@ impl<'a> RootView<'a> {
             .filter(|real| !self.covered.iter().any(|dir| real.starts_with(dir)))
     }
 
+    /// Looks the process's command up as `execvp` would, and returns why it can't run. `None` means
+    /// that it can, or that this can't be predicted.
     fn command_problem(&self, process: &ProcessSpec) -> Option<String> {
         let Some(name) = process.args().iter().flatten().next().filter(|name| !name.is_empty())
         else {
@@ -167,6 +176,7 @@ impl<'a> RootView<'a> {
             );
         };
 
+        // This is the result unless a candidate exists.
         let mut problem = format!(
             "command not found in image: {name}; {}",
             match name.contains(' ') {
@@ -178,6 +188,7 @@ impl<'a> RootView<'a> {
         for candidate in
             command_candidates(name, process.env().as_deref().unwrap_or_default(), process.cwd())
         {
+            // A candidate inside a mount may exist, so nothing is certain.
             let path = self.resolve(&candidate)?;
             match self.files.metadata(&path) {
                 Some(found) if found.is_file() && found.mode() & 0o111 != 0 => {
@@ -196,30 +207,35 @@ impl<'a> RootView<'a> {
         Some(problem)
     }
 
+    /// Returns why the executable file at `path` would still fail to run as the container's
+    /// command. A file that can't be read counts as fine.
     fn executable_problem(&self, path: &Path, process: &ProcessSpec) -> Option<String> {
-        let is_no_init =
+        // With one of these flags, systemd doesn't act as the system's init.
+        let is_non_init_flag =
             |arg: &String| ["--user", "--version", "--help", "--test"].contains(&arg.as_str());
-        let is_systemd = path.ends_with("lib/systemd/systemd")
-            && !process.args().iter().flatten().any(is_no_init);
-        if is_systemd && !self.has_own_cgroups {
+        let is_systemd_init = path.ends_with("lib/systemd/systemd")
+            && !process.args().iter().flatten().any(is_non_init_flag);
+        if is_systemd_init && !self.has_own_cgroups {
             return Some(
                 "systemd needs a cgroup subtree of its own to run as PID 1: set `systemd: true`"
                     .into(),
             );
         }
 
-        let missing = missing_file_capabilities(&self.files.open(path)?, process).join(", ");
-        if !missing.is_empty() {
+        let missing_capabilities =
+            missing_file_capabilities(&self.files.open(path)?, process).join(", ");
+        if !missing_capabilities.is_empty() {
             return Some(format!(
-                "{} has file capabilities that the container lacks: add {missing} to \
+                "{} has file capabilities that the container lacks: add {missing_capabilities} to \
                  `securityContext.capabilities.add`, or remove them from the file",
                 path.display()
             ));
         }
 
+        // A script needs its interpreter.
         let head = self.files.head(path, SCRIPT_HEAD_BYTES).ok()?;
         let interpreter = interpreter(&head)?;
-        let is_missing =
+        let is_interpreter_missing =
             self.files.metadata(&self.resolve(&process.cwd().join(interpreter))?).is_none();
 
         let advice = if interpreter.ends_with('\r') {
@@ -228,7 +244,7 @@ impl<'a> RootView<'a> {
             "change the `#!` line"
         };
 
-        is_missing.then(|| {
+        is_interpreter_missing.then(|| {
             format!(
                 "the interpreter {interpreter:?} of {} is not in the image: {advice}",
                 path.display()

@@ -51,6 +51,8 @@ pub(super) async fn start(
     Ok(())
 }
 
+/// Creates and starts one sidecar or init container, and waits for it if later containers depend on
+/// it.
 async fn start_one(
     lifecycle: &Lifecycle,
     task: &TaskAssignment,
@@ -67,29 +69,29 @@ async fn start_one(
     };
     let container = lifecycle.run_tracked(&member.instance, start).await?;
 
-    let (_, own) = InstanceContainer::named(&member.instance, task, &member.name)?;
-    if is_init || task.template.is_dependency(&own.template.container().name) {
-        wait_for(lifecycle, member, &container, &own).await
+    let (_, container_task) = InstanceContainer::named(&member.instance, task, &member.name)?;
+    if is_init || task.template.is_dependency(&container_task.template.container().name) {
+        wait_for(lifecycle, member, &container, &container_task).await
     } else {
         Ok(())
     }
 }
 
 /// Waits for an init container to exit, or for a sidecar that others depend on to become ready or
-/// complete. `own` is the task with its template reduced to this one container.
+/// complete. `container_task` is the task with its template reduced to this one container.
 async fn wait_for(
     lifecycle: &Lifecycle,
     member: InstanceContainer,
     container: &Container,
-    own: &TaskAssignment,
+    container_task: &TaskAssignment,
 ) -> Result<()> {
     let id = member.instance.clone();
-    let is_init = own.template.container().is_init;
+    let is_init = container_task.template.container().is_init;
     lifecycle.node.send(NodeMessage::ContainersChanged(id.clone())).await;
 
-    let (sender, ended) = oneshot::channel();
-    listen(member.clone(), container, ContainerRun::current(lifecycle, &member)?, |_, ended| {
-        drop(sender.send(ended))
+    let (exit_sender, exited) = oneshot::channel();
+    listen(member.clone(), container, ContainerRun::current(lifecycle, &member)?, |_, info| {
+        drop(exit_sender.send(info))
     })?;
 
     // A starting task can't migrate, so the probe needs no mutual exclusion with migrations.
@@ -97,34 +99,37 @@ async fn wait_for(
     let (exit, reason) = tokio::select! {
         // Cancel-safe: dropping the future aborts a running probe. The container is watched again
         // once the task runs.
-        ready = until_ready(&prober, &member, own), if !is_init => return ready,
-        ended = ended => ended?,
+        ready = until_ready(&prober, &member, container_task), if !is_init => return ready,
+        info = exited => info?,
     };
 
-    if record_if_complete(lifecycle, &member, own).await? {
+    if record_if_complete(lifecycle, &member, container_task).await? {
         return Ok(());
     }
 
-    let note = move |machine: &Machine| {
+    let handle_exit = move |machine: &Machine| {
         if exit.success() && is_init {
             let finished = ExitedContainer { exit, restart: None, is_complete: false };
             return member.record_finished(machine, &finished);
         }
 
         anyhow::ensure!(!exit.success(), "the sidecar exited before becoming ready");
-        let own = ExitCause { container: member.name, exit, reason };
-        let cause = exit_cause(machine, &member.instance).unwrap_or(own);
+        // The container has failed, and so does the task. A cause that was recorded earlier wins,
+        // and the main container, which hasn't started yet, is killed.
+        let own_cause = ExitCause { container: member.name, exit, reason };
+        let cause = exit_cause(machine, &member.instance).unwrap_or(own_cause);
         record_exit_cause(machine, &member.instance, &cause)?;
         live(machine, &member.instance)?.0.kill_all()?;
 
         Err(anyhow!(cause))
     };
 
-    lifecycle.run_tracked(&id, note).await
+    lifecycle.run_tracked(&id, handle_exit).await
 }
 
 /// Starts watching a task's unfinished sidecars and init containers for their exit.
 pub(crate) fn watch_sidecars(lifecycle: &Lifecycle, id: &InstanceId) -> Result<()> {
+    // The first container is the main one.
     for member in active_containers(&lifecycle.machine, id)?.into_iter().skip(1) {
         match lifecycle.machine.adopt(&member)? {
             Adopted::Live(container, state) => {
@@ -135,10 +140,11 @@ pub(crate) fn watch_sidecars(lifecycle: &Lifecycle, id: &InstanceId) -> Result<(
                     container.kill_all()?;
                 }
             }
+            // The shim is gone, so no watcher would see an exit. Handle it now.
             Adopted::Dead(state) => {
-                let ended = exit_info(state.and_then(|state| state.exit));
+                let exit = exit_info(state.and_then(|state| state.exit));
                 let run = ContainerRun::current(lifecycle, &member)?;
-                tokio::task::spawn_blocking(move || run.handle_sidecar_exit(ended));
+                tokio::task::spawn_blocking(move || run.handle_sidecar_exit(exit));
             }
         }
     }
@@ -189,28 +195,29 @@ pub(crate) fn observe_containers(machine: &Machine, id: &InstanceId, instance: &
 fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
     let status = |member: InstanceContainer| {
         let state = recorded_state(machine, &member);
-        let is_there = |state: &ShimState| {
+        // The state file is stale if the shim was killed.
+        let is_init_alive = |state: &ShimState| {
             state.init.is_some_and(|init| matches!(ProcessHandle::open(init), Ok(Some(_))))
         };
         let running = state.as_ref().is_some_and(|state| {
             matches!(state.phase, ContainerPhase::Running | ContainerPhase::Restoring)
-                && is_there(state)
+                && is_init_alive(state)
         });
         let ready = running
             && load_health(machine, &member)
-                .is_some_and(|known| known.status == HealthStatus::Ready);
+                .is_some_and(|record| record.status == HealthStatus::Ready);
 
         // A main container that was killed because an init container failed has never run.
         let has_run =
             |state: &ShimState| state.started_at_ms.is_some() || exit_cause(machine, id).is_none();
-        let finished = member.finished(machine).map(|finished| finished.exit);
-        let last_exit = finished.or_else(|| Some(model_exit(&state.filter(has_run)?.exit?)));
+        let finished_exit = member.finished(machine).map(|finished| finished.exit);
+        let last_exit = finished_exit.or_else(|| Some(model_exit(&state.filter(has_run)?.exit?)));
         ContainerStatus { name: member.name, running, ready, last_exit }
     };
 
     list_containers(machine, id)
         .into_iter()
-        .filter(|all| all.len() > 1)
+        .filter(|members| members.len() > 1)
         .flatten()
         .map(status)
         .collect()

@@ -36,29 +36,34 @@ type RunId = (InstanceContainer, Option<u64>);
 
 /// Enforces the node's disk, memory, process and CPU limits for the lifetime of the agent.
 pub(crate) async fn enforce_node_limits(lifecycle: Lifecycle) {
-    let bounds = &lifecycle.machine.limits;
-    let rules = DiskLimits { reserve_bytes: bounds.reserve.bytes };
-    let mut before = DiskUsage { free_bytes: 0, written_bytes: [].into() };
+    let limits = &lifecycle.machine.limits;
+    let rules = DiskLimits { reserve_bytes: limits.reserve.bytes };
+    let mut last_usage = DiskUsage { free_bytes: 0, written_bytes: [].into() };
     loop {
         let started = Instant::now();
-        match enforce(&lifecycle, rules, &before).await {
-            Ok(now) => before = now,
+        match enforce(&lifecycle, rules, &last_usage).await {
+            Ok(usage) => last_usage = usage,
             Err(error) => tracing::warn!("failed to measure container disk usage: {error:#}"),
         }
 
+        // Pause in proportion to the scan's duration, so that slow scans don't hog the machine.
         sleep((started.elapsed() * MEASURE_BACKOFF_FACTOR).min(MEASURE_INTERVAL)).await;
+        // Polling the free space is cheap. Scan again when it has dropped, or the interval is over.
         while started.elapsed() < MEASURE_INTERVAL {
             sleep(FREE_SPACE_POLL_INTERVAL).await;
-            let free = bounds.reserve.free_bytes().unwrap_or(before.free_bytes);
+            let free = limits.reserve.free_bytes().unwrap_or(last_usage.free_bytes);
             // Track the maximum, so that freed space doesn't mask later writes.
-            before.free_bytes = before.free_bytes.max(free);
-            if rules.needs_rescan(before.free_bytes, free) {
+            last_usage.free_bytes = last_usage.free_bytes.max(free);
+            if rules.needs_rescan(last_usage.free_bytes, free) {
                 break;
             }
         }
     }
 }
 
+/// Measures the containers' disk usage, and evicts those that fill the disk or have lost writes.
+/// Returns the usage, in which the evicted containers' space counts as free. `before` is the result
+/// of the previous call.
 async fn enforce(
     lifecycle: &Lifecycle,
     rules: DiskLimits,
@@ -71,18 +76,18 @@ async fn enforce(
         let members = tasks.flat_map(|task| InstanceContainer::containers(&task.instance(), task));
         scan(machine, members.map(|(member, _)| member))
     });
-    let (mut now, failed) = scanned.await?;
+    let (mut usage, failed) = scanned.await?;
 
     let mut offenders: Vec<_> = failed.iter().map(|run| (run, FAILED_LAYER.to_owned())).collect();
-    offenders.extend(rules.offender(before, &now));
+    offenders.extend(rules.offender(before, &usage));
 
     let mut freed_bytes = 0;
     for (run, reason) in offenders {
-        let own = run.clone();
-        let evicted =
-            lifecycle.run_tracked(&run.0.instance, move |machine| evict(machine, &own, reason));
+        let offender = run.clone();
+        let evicted = lifecycle
+            .run_tracked(&run.0.instance, move |machine| evict(machine, &offender, reason));
         match evicted.await {
-            Ok(()) => freed_bytes += now.written_bytes[run],
+            Ok(()) => freed_bytes += usage.written_bytes[run],
             Err(error) => {
                 tracing::warn!(
                     instance = %run.0,
@@ -92,8 +97,8 @@ async fn enforce(
         }
     }
 
-    now.free_bytes = now.free_bytes.saturating_add(freed_bytes);
-    Ok(now)
+    usage.free_bytes = usage.free_bytes.saturating_add(freed_bytes);
+    Ok(usage)
 }
 
 /// Adjusts and measures the space of the containers' writable layers, and lists those that have
@@ -120,6 +125,7 @@ fn scan(
         if layer.has_failed().unwrap_or(false) {
             failed.push(run.clone());
         }
+        // The image is sparse, and stat(2) counts its allocated blocks in units of 512 bytes.
         usage.written_bytes.insert(run, image.blocks() * 512);
     }
 
@@ -131,14 +137,15 @@ fn scan(
 fn limit_parent_cgroup(machine: &Machine) {
     let cgroup = machine.cgroups.cgroup();
     let capacity = machine.about.capacity;
-    let bounds = &machine.limits;
-    let limit =
-        |memory_bytes| cgroup.set_aggregate_limits(memory_bytes, capacity.pids.min(bounds.pids));
+    let node_limits = &machine.limits;
+    let set_limits = |memory_bytes| {
+        cgroup.set_aggregate_limits(memory_bytes, capacity.pids.min(node_limits.pids))
+    };
 
-    if let Err(error) = limit(capacity.memory_bytes.min(bounds.memory_bytes)) {
+    if let Err(error) = set_limits(capacity.memory_bytes.min(node_limits.memory_bytes)) {
         // While the tasks use more than `[capacity]`, at least protect the memory reserved for the
         // system.
-        let is_reserve_kept = limit(bounds.memory_bytes).is_ok();
+        let is_reserve_kept = set_limits(node_limits.memory_bytes).is_ok();
         tracing::warn!(
             is_reserve_kept,
             "failed to set the combined memory and process limits for all containers: {:#}",
@@ -166,6 +173,7 @@ fn run_of(machine: &Machine, member: &InstanceContainer) -> Option<RunId> {
 /// restarts.
 fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
     let member = &run.0;
+    // The container has restarted or been removed since it was measured.
     if run_of(machine, member).as_ref() != Some(run) {
         return Ok(());
     }

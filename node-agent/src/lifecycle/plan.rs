@@ -43,14 +43,16 @@ pub(super) async fn plans(
     contents: VolumeContents,
 ) -> Result<Vec<ContainerPlan>> {
     let mut plans = Vec::new();
-    for (member, own) in InstanceContainer::all_of(id, task) {
-        let container = own.template.container();
-        let made = async {
+    // `container_task` is the task with its template reduced to this one container.
+    for (member, container_task) in InstanceContainer::all_of(id, task) {
+        let container = container_task.template.container();
+        let build_bundle = async {
             let layers =
-                images::layers(&lifecycle.images, own.image.as_ref(), &container.image).await?;
-            bundle(lifecycle, &member, &own, layers, contents).await
+                images::layers(&lifecycle.images, container_task.image.as_ref(), &container.image)
+                    .await?;
+            bundle(lifecycle, &member, &container_task, layers, contents).await
         };
-        let bundle = made.await.map_err(|error| member.error_context(error))?;
+        let bundle = build_bundle.await.map_err(|error| member.error_context(error))?;
 
         plans.push(ContainerPlan {
             member,
@@ -64,28 +66,28 @@ pub(super) async fn plans(
         return Ok(plans);
     }
 
-    let name = id.clone();
+    let instance = id.clone();
     let task = task.clone();
-    let join = move |machine: &Machine| {
+    let link_containers = move |machine: &Machine| {
         share_namespaces(&mut plans, &task.template)?;
-        write_container_list(machine, &name, &task)?;
+        write_container_list(machine, &instance, &task)?;
         Ok(plans)
     };
-    lifecycle.run_tracked(id, join).await
+    lifecycle.run_tracked(id, link_containers).await
 }
 
 /// Configures the bundles of a multi-container task to share the main container's namespaces.
 fn share_namespaces(plans: &mut [ContainerPlan], template: &Template) -> Result<()> {
-    let (main, others) = plans.split_first_mut().context("task has no containers")?;
+    let (main, secondaries) = plans.split_first_mut().context("task has no containers")?;
     main.bundle.role = ContainerRole::Main;
 
     // The containers share one user namespace, which must map the IDs of all their images.
-    for ContainerPlan { bundle, .. } in others.iter() {
+    for ContainerPlan { bundle, .. } in secondaries.iter() {
         let ids = used_ids(bundle.user.as_deref(), ImageFiles::new(&bundle.layers))?;
         main.bundle.idmap = main.bundle.idmap.map(|map| map.with_high(ids));
     }
 
-    for ContainerPlan { is_init, bundle, .. } in others {
+    for ContainerPlan { is_init, bundle, .. } in secondaries {
         bundle.idmap = main.bundle.idmap;
         let shares = if template.share_process_namespace && !*is_init {
             SharedNamespaces::Processes

@@ -60,7 +60,9 @@ pub(crate) async fn clear(
 ) -> Result<()> {
     // If CRIU has seized the container's processes for a migration, it must release them first.
     send::kill(&lifecycle.source, id).await?;
+    // Threads that create the instance's files can't be canceled, and would leave files behind.
     lifecycle.workers.wait(id).await;
+    // Sidecars that have outlived their main container are deleted too.
     lifecycle.survivors.take(id);
 
     let secrets = lifecycle.secrets.clone();
@@ -88,12 +90,15 @@ pub(crate) async fn clear(
         .await
         .context("failed to delete the container")?;
 
+    // A node that hasn't joined its cluster has no network to clean up.
     if let Ok(network) = lifecycle.machine.network() {
         network
             .delete_veth(&id.to_string())
             .await
             .context("failed to delete the container's veth pair")?;
 
+        // A task that was restored here but never resumed has packets waiting. They belong to the
+        // node that still runs it.
         if let Some(packets) = lifecycle.packets.take(id) {
             return_packets(&lifecycle.machine, packets.incoming)
                 .await

@@ -23,13 +23,16 @@ const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
     let mut last_message = String::new();
     while let Ok(task) = lifecycle.node.task(&id) {
-        let wanted = task.clone();
-        let is_settled = !is_in_transfer(&lifecycle.node.assignment(), &id.task);
+        let attempted_task = task.clone();
+        // A migration or checkpoint changes the limits itself, so the attempt must wait for its
+        // end.
+        let is_stationary = !is_in_transfer(&lifecycle.node.assignment(), &id.task);
         let attempt = lifecycle
             .machine
-            .blocking_for(&id, move |machine, id| try_resize(machine, id, &wanted));
-        let adjusted = if is_settled { attempt.await } else { Ok(None) };
-        let message = match &adjusted {
+            .blocking_for(&id, move |machine, id| try_resize(machine, id, &attempted_task));
+        let outcome = if is_stationary { attempt.await } else { Ok(None) };
+        // An empty message clears the one that the task's status shows.
+        let message = match &outcome {
             Ok(message) => message.clone().unwrap_or_default(),
             Err(error) => format!("failed to resize, keeping the previous resources: {error:#}"),
         };
@@ -43,9 +46,11 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
             last_message = message;
         }
 
-        let is_done = matches!(adjusted, Ok(Some(_)));
+        // If the resources have changed again during a successful attempt, the next follows at
+        // once.
+        let is_done = matches!(outcome, Ok(Some(_)));
         if is_done
-            && lifecycle.node.task(&id).ok().is_none_or(|now| has_same_resources(&now, &task))
+            && lifecycle.node.task(&id).ok().is_none_or(|latest| has_same_resources(&latest, &task))
         {
             return;
         }
@@ -66,7 +71,7 @@ fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
         return Ok(None);
     }
 
-    let waits = grow_in_use(machine, &task.volumes)?;
+    let deferred_reason = grow_in_use(machine, &task.volumes)?;
     let containers = InstanceContainer::containers(id, task);
     for (member, spec) in containers.iter().filter(|(member, _)| member.finished(machine).is_none())
     {
@@ -79,8 +84,9 @@ fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
             .replace_limits(&limits(spec.resources, machine.cpu_limit_millis()))
             .map_err(|error| member.error_context(error.into()))?;
 
+        // Limits that an earlier migration has saved would otherwise be restored over the new ones.
         member.forget_limits(machine)?;
     }
 
-    Ok(Some(waits.unwrap_or_default()))
+    Ok(Some(deferred_reason.unwrap_or_default()))
 }

@@ -41,15 +41,17 @@ pub(super) async fn surviving_sidecar(
     }
 
     let find = |machine: &Machine, id: &InstanceId| {
-        let runs = |member: &InstanceContainer| {
+        let is_running = |member: &InstanceContainer| {
             live(machine, member).is_ok_and(|(_, state)| {
                 state.phase == ContainerPhase::Running && !state.paused && !state.loading_pages
             })
         };
 
+        // The first container is the main one.
         let sidecars = active_containers(machine, id)?.split_off(1);
-        let all_run = exit_cause(machine, id).is_none() && sidecars.iter().all(runs);
-        Ok(sidecars.into_iter().next().filter(|_| all_run))
+        // The sidecars are kept only if all of them run, and nothing has ended the task as a whole.
+        let is_task_intact = exit_cause(machine, id).is_none() && sidecars.iter().all(is_running);
+        Ok(sidecars.into_iter().next().filter(|_| is_task_intact))
     };
 
     lifecycle.machine.blocking_for(id, find).await
@@ -100,7 +102,8 @@ pub(crate) async fn restart_sidecar(
     task: &TaskAssignment,
     name: &str,
 ) {
-    let Ok((member, own)) = InstanceContainer::named(id, task, name) else { return };
+    let Ok((member, container_task)) = InstanceContainer::named(id, task, name) else { return };
+    // Only a sidecar that has exited and is waiting out its backoff is restarted.
     let Some(backoff) = member.finished(&lifecycle.machine).and_then(|finished| finished.restart)
     else {
         return;
@@ -113,22 +116,27 @@ pub(crate) async fn restart_sidecar(
             .find(|plan| plan.member == member)
             .context("the task has no such sidecar")?;
         let container = replace(lifecycle, task, plan).await?;
-        probe::init_container_health(&lifecycle.machine, &member, &own).await;
+        probe::init_container_health(&lifecycle.machine, &member, &container_task).await;
 
         let member = member.clone();
-        let watcher = lifecycle.clone();
+        let thread_lifecycle = lifecycle.clone();
         let start = move |machine: &Machine| {
             member.record_earlier_exits(machine, backoff.consecutive_exits)?;
             container.start()?;
-            watch_sidecar(&watcher, member, &container)
+            watch_sidecar(&thread_lifecycle, member, &container)
         };
         lifecycle.run_tracked(id, start).await
     };
 
     if let Err(error) = restart.await {
         tracing::warn!(instance = %member, "failed to restart the sidecar: {error:#}");
-        fail(lifecycle, member, backoff.consecutive_exits, format!("failed to restart: {error:#}"))
-            .await;
+        record_failed_restart(
+            lifecycle,
+            member,
+            backoff.consecutive_exits,
+            format!("failed to restart: {error:#}"),
+        )
+        .await;
     }
 
     let health = probe::task_health(&lifecycle.machine, id);
@@ -152,15 +160,18 @@ async fn replace(
     lifecycle.run_tracked(&id, replace).await
 }
 
-async fn fail(
+/// Records a failed restart as another exit of the sidecar, which schedules the next attempt.
+/// `earlier_exits` is the number of consecutive exits before it.
+async fn record_failed_restart(
     lifecycle: &Lifecycle,
     member: InstanceContainer,
     earlier_exits: u32,
     reason: String,
 ) {
     let id = member.instance.clone();
-    let watcher = lifecycle.clone();
-    let fail = move |machine: &Machine| {
+    let thread_lifecycle = lifecycle.clone();
+    let record_exit = move |machine: &Machine| {
+        // This fails if the restart didn't get as far as creating the cgroup.
         let _never_created = machine.cgroup(&member).kill_all();
         let cause =
             ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };
@@ -171,9 +182,9 @@ async fn fail(
             ran: Duration::ZERO,
             earlier_exits,
         };
-        ContainerRun::current(&watcher, &member).map(|run| run.sidecar_exited(exited))
+        ContainerRun::current(&thread_lifecycle, &member).map(|run| run.sidecar_exited(exited))
     };
-    if let Err(error) = lifecycle.run_tracked(&id, fail).await {
+    if let Err(error) = lifecycle.run_tracked(&id, record_exit).await {
         tracing::warn!(instance = %id, "failed to schedule the sidecar's next restart: {error:#}");
         tokio::time::sleep(SIDECAR_RETRY_DELAY).await;
     }

@@ -109,6 +109,8 @@ impl ContainerRun {
         }
     }
 
+    /// Gathers what is known about a sidecar's exit for [`Self::sidecar_exited`]. Does nothing if
+    /// the sidecar has been replaced since this run.
     pub(super) fn handle_sidecar_exit(&self, (exit, reason): ExitInfo) {
         let machine = &self.lifecycle.machine;
         if !self.is_current() {
@@ -126,15 +128,21 @@ impl ContainerRun {
 
         let started_at_ms =
             recorded_state(machine, &self.member).and_then(|state| state.started_at_ms);
+        // `restarts_alone` marks a sidecar that the agent stops because its probe has failed. The
+        // probe then explains the exit better than the shim does.
         let failed_probe =
             load_health(machine, &self.member).filter(|record| record.restarts_alone);
-        let why = failed_probe
+        let probe_reason = failed_probe
             .as_ref()
             .and_then(|record| record.status.unready_reason())
             .map(str::to_owned);
 
         self.sidecar_exited(SidecarExit {
-            cause: ExitCause { container: self.member.name.clone(), exit, reason: why.or(reason) },
+            cause: ExitCause {
+                container: self.member.name.clone(),
+                exit,
+                reason: probe_reason.or(reason),
+            },
             failed_probe: failed_probe.is_some(),
             stopped_with_task: !self.keeps_sidecars(),
             ran: Duration::from_millis(
@@ -233,9 +241,11 @@ impl ContainerRun {
         let task = self.lifecycle.node.task(&self.id).ok();
         let deadline = Instant::now()
             + task.as_ref().map_or(Duration::ZERO, |task| task.template.termination_grace_period);
+        // Signal all containers before waiting for any, so that they share one grace period.
         let mut signaled = Vec::new();
 
         for member in members {
+            // Skip a container that is gone. If this run is over, the name belongs to a later run.
             let Some((container, state)) = live(machine, member).ok().filter(|_| self.is_current())
             else {
                 continue;
@@ -245,14 +255,14 @@ impl ContainerRun {
 
             let named =
                 task.as_ref().map(|task| InstanceContainer::named(&self.id, task, &member.name));
-            if let Some(Ok((_, own))) = named {
+            if let Some(Ok((_, container_task))) = named {
                 let signal = choose_signal(
                     machine,
-                    own.template.effective_stop_signal(),
-                    own.image.as_ref(),
+                    container_task.template.effective_stop_signal(),
+                    container_task.image.as_ref(),
                 );
                 // Signaling fails if the container has just exited. Otherwise it is killed below.
-                let _ended = container.signal(signal);
+                let _signaled = container.signal(signal);
             }
 
             signaled.push((container, init));

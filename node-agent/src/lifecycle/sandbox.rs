@@ -17,24 +17,27 @@ const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
 /// Applies a container's limits, `tmpfs` mounts and security context, and resolves symlinks in all
 /// mount destinations.
 pub(super) fn confine(
-    mut own: SpecOverrides,
+    mut overrides: SpecOverrides,
     container: &Container,
     files: ImageFiles<'_>,
 ) -> SpecOverrides {
     let Container { ulimits, shm_size, tmpfs, security_context, .. } = container;
-    own.mounts.extend(shm_size.map(|size| shared_memory(size.0)));
-    own.mounts.extend(
-        tmpfs.iter().map(|one| scratch_tmpfs(one.mount_path.as_ref(), one.size.map(|size| size.0))),
+    overrides.mounts.extend(shm_size.map(|size| shared_memory(size.0)));
+    overrides.mounts.extend(
+        tmpfs
+            .iter()
+            .map(|mount| scratch_tmpfs(mount.mount_path.as_ref(), mount.size.map(|size| size.0))),
     );
     if container.systemd {
-        own.add_systemd();
+        overrides.add_systemd();
     }
 
     // A migration identifies a mount by the path that the kernel reports. In most images,
     // `/var/run/app` resolves to `/run/app`.
-    let wanted: Vec<_> = own.mounts.iter().map(|mount| mount.destination().clone()).collect();
-    for mount in &mut own.mounts {
-        mount.set_destination(real_mount_point(files, mount.destination(), &wanted));
+    let destinations: Vec<_> =
+        overrides.mounts.iter().map(|mount| mount.destination().clone()).collect();
+    for mount in &mut overrides.mounts {
+        mount.set_destination(real_mount_point(files, mount.destination(), &destinations));
     }
 
     SpecOverrides {
@@ -44,7 +47,7 @@ pub(super) fn confine(
         read_only_root: security_context.read_only_root_filesystem,
         add_capabilities: security_context.capabilities.add.clone(),
         drop_capabilities: security_context.capabilities.drop.clone(),
-        ..own
+        ..overrides
     }
 }
 

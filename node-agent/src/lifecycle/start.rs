@@ -42,19 +42,22 @@ pub(crate) async fn start(
 
     clear(lifecycle, id, Retention::Keep).await?;
     floating_ips::check_unused(&lifecycle.machine, task).await?;
-    let mut others = plans(lifecycle, id, task, VolumeContents::Local).await?;
-    let main = others.remove(0);
+    // The main container is created first, because the others join its namespaces.
+    let mut secondaries = plans(lifecycle, id, task, VolumeContents::Local).await?;
+    let main = secondaries.remove(0);
     let container = lifecycle.run_tracked(id, move |machine| main.create(machine)).await?;
     let init = init_of(&container).await?;
     connect(&lifecycle.machine, id, (task.ip, task.floating_ip), &init).await?;
+    // Traffic stays blocked until the firewall's rules cover the task.
     lifecycle.policy.wait_for_firewall(id, task).await?;
 
     let unblocked = lifecycle.machine.network()?.unblock_ingress(&id.to_string(), task.ip).await;
     unblocked.context("failed to unblock the container's network")?;
-    let run = async {
-        if !others.is_empty() {
+    let start_containers = async {
+        if !secondaries.is_empty() {
+            // Init containers and sidecars use the network before the main container starts.
             announce(lifecycle, id, task)?;
-            multi_container::start(lifecycle, task, others).await?;
+            multi_container::start(lifecycle, task, secondaries).await?;
         }
 
         // Start the main container last, so that a restarted agent that finds it running knows the
@@ -69,7 +72,7 @@ pub(crate) async fn start(
 
         watch_sidecars(lifecycle, id)
     };
-    run.await.inspect_err(|_| kill_sidecars(&lifecycle.machine, id))?;
+    start_containers.await.inspect_err(|_| kill_sidecars(&lifecycle.machine, id))?;
 
     announce(lifecycle, id, task)
 }
@@ -129,6 +132,8 @@ pub(crate) async fn prepare(
             recreate_dir(&params.images_dir)?;
             let container = machine.runtime.prepare_restore(&bundle, &params)?;
             member.record_io_limits(machine, io)?;
+            // The kernel charges CRIU's work to the container, so its limits are raised until it
+            // resumes.
             member.save_limits(machine)?;
             member.raise_limits(machine)?;
 

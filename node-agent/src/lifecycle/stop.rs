@@ -76,7 +76,8 @@ async fn run_pre_stop_hooks(
     let Lifecycle { machine, node, .. } = lifecycle;
     let started = Instant::now();
 
-    // A failure to unpause is reported when the container is signaled.
+    // A paused container can't run its hook. A failure to unpause it is reported when it is
+    // signaled.
     if task.template.containers.iter().all(|container| container.lifecycle.pre_stop.is_none())
         || machine.blocking_for(id, ensure_unpaused).await.is_err()
     {
@@ -84,19 +85,25 @@ async fn run_pre_stop_hooks(
     }
 
     join_all(
-        InstanceContainer::all_of(id, task).into_iter().map(|one| run_pre_stop(machine, node, one)),
+        InstanceContainer::all_of(id, task)
+            .into_iter()
+            .map(|container| run_pre_stop(machine, node, container)),
     )
     .await;
 
+    // Even after a slow hook, the stop signal gets a little time to work.
     grace.saturating_sub(started.elapsed()).max(grace.min(GRACE_AFTER_HOOK_MIN))
 }
 
+/// Makes one attempt to send the main container its stop signal, and kills it if it still runs
+/// after `grace`. Succeeds if the container is already gone.
 async fn try_stop(
     lifecycle: &Lifecycle,
     id: &InstanceId,
     signal: Option<String>,
     grace: Duration,
 ) -> Result<()> {
+    // The shim gets some time to answer even if no grace period is left.
     let found = timeout(grace.max(STOP_RETRY_DELAY), find(&lifecycle.machine, id))
         .await
         .context("timed out waiting for the container's shim")?;

@@ -65,7 +65,7 @@ pub(crate) fn watch_after(
 }
 
 /// Spawns the thread that reads the events of one container's shim and calls `on_exit` when the
-/// container exits.
+/// container exits. The returned receiver gets the events that the thread doesn't handle itself.
 pub(super) fn listen(
     member: InstanceContainer,
     container: &Container,
@@ -80,11 +80,11 @@ pub(super) fn listen(
         .stack_size(WATCHER_STACK_BYTES)
         .spawn(move || {
             let _entered = runtime.enter();
-            let ended = follow(&member, shim, &sender, &run);
+            let exit = follow(&member, shim, &sender, &run);
             // Close the channel now, so that a listening restore sees immediately that no more
             // events will come.
             drop(sender);
-            on_exit(&run, ended);
+            on_exit(&run, exit);
             free_tmpfs_mounts(run.lifecycle.machine.clone(), member);
         })
         .context("failed to spawn the container watcher thread")?;
@@ -110,7 +110,7 @@ fn free_tmpfs_mounts(machine: Machine, member: InstanceContainer) {
 fn follow(
     id: &InstanceContainer,
     mut shim: ShimEventStream,
-    to: &broadcast::Sender<Arc<ShimEvent>>,
+    other_events: &broadcast::Sender<Arc<ShimEvent>>,
     run: &ContainerRun,
 ) -> ExitInfo {
     while let Some(event) = shim.next() {
@@ -136,12 +136,14 @@ fn follow(
                     run.report_filled();
                 }
             }
+            // The task's memory may have become complete with this container's restore.
             ShimEvent::Restored { .. } if run.is_multi_container => run.report_filled(),
             // Having no receiver is fine: it means that no restore is in progress.
-            event => drop(to.send(Arc::new(event))),
+            event => drop(other_events.send(Arc::new(event))),
         }
     }
 
+    // The shim has died without reporting an exit.
     (lost_exit(), None)
 }
 

@@ -30,6 +30,7 @@ pub(crate) fn untested_criu_warning(criu: &Criu) -> Option<String> {
     })
 }
 
+/// Returns the installed CRIU and its version. Fails if there is none, or it fails the self-test.
 fn try_find(data_dir: &Path) -> Result<(Criu, String)> {
     let mut criu = Criu::find()?;
     let version = criu.version()?.to_string();

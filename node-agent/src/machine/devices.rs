@@ -31,9 +31,11 @@ impl Machine {
     /// Starts to reserve the cluster's device numbers. Containers that start meanwhile wait for
     /// that.
     pub(super) fn reserve_devices(&self) -> Result<()> {
+        // Each reserved number is held by an open descriptor.
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
             .context("failed to raise the open file limit")?;
+        // Nodes on one kernel can't all reserve the same numbers.
         if self.config.shares_kernel() {
             return Ok(());
         }

@@ -14,12 +14,14 @@ use crate::files::{read_json, write_json_durably};
 /// `NET_ADDR_PERM` (Linux: Documentation/ABI/testing/sysfs-class-net).
 const PERMANENT_ADDRESS: &str = "0";
 
-/// Refuses a data directory that another machine has used.
+/// Refuses a data directory that another machine has used. The first call records the machine's
+/// hardware IDs.
 pub(super) fn ensure_same_machine(data_dir: &Path, sysfs: &Path) -> Result<()> {
     let ids = hardware_ids(sysfs).path_context("identify the hardware in", sysfs)?;
     let file = data_dir.join("hardware-ids");
     let recorded: BTreeSet<String> = read_json(&file)?.unwrap_or_default();
 
+    // One ID in common is enough, so that a network card can be added or replaced.
     ensure!(
         recorded.is_empty() || !recorded.is_disjoint(&ids),
         "this disk comes from another machine, with the hardware IDs {recorded:?}. If that one is \
@@ -38,6 +40,8 @@ pub(super) fn ensure_same_machine(data_dir: &Path, sysfs: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns the machine's system UUID or, if it has none, its permanent MAC addresses.
+///
 /// Hypervisors give a clone a new system UUID, and keep it when they migrate a machine (SMBIOS,
 /// 7.2.1). MAC addresses are the second choice, because some clouds change them at a restart.
 fn hardware_ids(sysfs: &Path) -> io::Result<BTreeSet<String>> {
@@ -50,6 +54,7 @@ fn hardware_ids(sysfs: &Path) -> io::Result<BTreeSet<String>> {
     let mut addresses = BTreeSet::new();
     for link in fs::read_dir(sysfs.join("class/net"))? {
         let link = link?.path();
+        // A member of a bond shows its own address only here. Virtual links have no `device`.
         if let Ok(address) = read(link.join("bonding_slave/perm_hwaddr")) {
             addresses.insert(address);
         } else if link.join("device").exists()
@@ -59,7 +64,7 @@ fn hardware_ids(sysfs: &Path) -> io::Result<BTreeSet<String>> {
         }
     }
 
-    // Modems and CAN adapters have none.
+    // Modems and CAN adapters have an empty or all-zero address.
     addresses.retain(|address| address.contains(|digit| digit != '0' && digit != ':'));
     Ok(addresses)
 }

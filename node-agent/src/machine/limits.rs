@@ -24,17 +24,22 @@ pub(crate) struct NodeLimits {
 }
 
 impl NodeLimits {
+    /// Applies the configured limits, and derives the others from the machine's disk, memory and
+    /// PIDs.
     pub(super) fn from_config(config: &Config) -> Result<NodeLimits> {
         let limits = config.limits;
         let dir = config.data_dir.clone();
-        let or = |set: Option<MemoryBytes>, default| set.map_or(default, |bytes| bytes.0);
+        let configured_or =
+            |configured: Option<MemoryBytes>, default| configured.map_or(default, |bytes| bytes.0);
         let disk = rustix::fs::statvfs(&dir).path_context("get the disk size of", &dir)?;
 
         // A tmpfs without a limit reports zero blocks.
         let disk =
             if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) };
         let memory = Meminfo::current().context("failed to read /proc/meminfo")?.mem_total;
-        let memory_reserve = or(limits.memory_reserve, (memory / 20).clamp(128 << 20, 2 << 30));
+        // By default the system keeps 5 % of the memory, but between 128 MiB and 2 GiB.
+        let memory_reserve =
+            configured_or(limits.memory_reserve, (memory / 20).clamp(128 << 20, 2 << 30));
 
         ensure!(
             memory_reserve < memory,
@@ -42,14 +47,23 @@ impl NodeLimits {
             memory >> 20
         );
 
-        let pids = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
+        let machine_pids =
+            number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
         let image = UnpackLimits::default();
+        // By default 5 % of the disk stays free, up to 4 GiB, and one container may fill half of
+        // it. A quarter of the PIDs is always left to the system.
         Ok(NodeLimits {
-            reserve: DiskReserve { dir, bytes: or(limits.disk_reserve, (disk / 20).min(4 << 30)) },
-            image: UnpackLimits { max_bytes: or(limits.image, image.max_bytes), ..image },
-            container_files_bytes: or(limits.container_files, disk / 2),
+            reserve: DiskReserve {
+                dir,
+                bytes: configured_or(limits.disk_reserve, (disk / 20).min(4 << 30)),
+            },
+            image: UnpackLimits {
+                max_bytes: configured_or(limits.image, image.max_bytes),
+                ..image
+            },
+            container_files_bytes: configured_or(limits.container_files, disk / 2),
             memory_bytes: memory - memory_reserve,
-            pids: pids / 4 * 3,
+            pids: machine_pids / 4 * 3,
         })
     }
 }

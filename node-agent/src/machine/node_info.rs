@@ -19,17 +19,21 @@ use super::kernel_files::read;
 use super::limits::NodeLimits;
 
 /// Describes this node: capacity, software versions and supported dirty-page tracking methods.
-/// `criu` is the CRIU version, or empty if no usable CRIU is installed.
+/// `criu` is the CRIU version, or empty if no usable CRIU is installed. `cgroup` is the machine's
+/// cgroup layout.
+///
+/// The result is incomplete: [`super::Machine::open`] fills in the MTU, the addresses and the
+/// public key, and [`super::Machine::current_info`] the shared paths.
 pub(crate) fn about(
     config: &Config,
-    bounds: &NodeLimits,
+    limits: &NodeLimits,
     criu: &str,
     cgroup: &str,
 ) -> Result<NodeInfo> {
     let cpus = std::thread::available_parallelism().context("count CPUs")?.get();
     let disk_bytes = disk_bytes(&config.data_dir)?;
-    if config.capacity.memory.is_some_and(|memory| memory.0 > bounds.memory_bytes) {
-        let mib = bounds.memory_bytes >> 20;
+    if config.capacity.memory.is_some_and(|memory| memory.0 > limits.memory_bytes) {
+        let mib = limits.memory_bytes >> 20;
         tracing::warn!(
             "capacity.memory exceeds the {mib} MiB that are available to tasks after \
              limits.memory_reserve"
@@ -44,8 +48,8 @@ pub(crate) fn about(
                 .capacity
                 .cpu
                 .map_or(u64::try_from(cpus).unwrap_or(1) * 1000, |cpu| cpu.0),
-            memory_bytes: config.capacity.memory.map_or(bounds.memory_bytes, |memory| memory.0),
-            pids: config.capacity.pids.unwrap_or(bounds.pids),
+            memory_bytes: config.capacity.memory.map_or(limits.memory_bytes, |memory| memory.0),
+            pids: config.capacity.pids.unwrap_or(limits.pids),
             disk_bytes: config.capacity.disk.map_or(disk_bytes, |disk| disk.0),
         },
         peer_address: config.listen,
@@ -58,6 +62,7 @@ pub(crate) fn about(
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
             dirty_tracking: dirty_tracking(criu),
             cpu_features: cpu_features(),
+            // `false` marks a directory as local to this node.
             host_paths: config.host_paths.iter().map(|offer| (offer.path.clone(), false)).collect(),
             shares: BTreeMap::new(),
             firewall: has_firewall(),

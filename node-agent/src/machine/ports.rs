@@ -15,7 +15,8 @@ use super::Machine;
 const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 impl Machine {
-    /// The ports that are never forwarded to a task, also while their listener restarts.
+    /// The ports that are never forwarded to a task: those of Dray's daemons on this machine, of
+    /// its tunnels, and the configured ones. They stay reserved while their listener restarts.
     pub(crate) fn reserved_ports(
         &self,
         schedulers: &BTreeSet<SocketAddr>,
@@ -23,7 +24,7 @@ impl Machine {
         let config = &self.config;
         let is_local = |ip: IpAddr| {
             ip == config.listen.ip()
-                || self.about.capabilities.addresses.iter().any(|own| own.addr() == ip)
+                || self.about.capabilities.addresses.iter().any(|network| network.addr() == ip)
         };
         let daemons =
             schedulers.iter().chain([&config.listen]).filter(|address| is_local(address.ip()));
@@ -45,9 +46,9 @@ impl Machine {
     ) -> Result<ListeningPortsResponse> {
         let resolver = self.network().ok().map(|network| network.spec().resolver);
         let tcp = both_families(net::tcp(), net::tcp6())?
-            .map(|one| (one.local_address, one.remote_address));
+            .map(|socket| (socket.local_address, socket.remote_address));
         let udp = both_families(net::udp(), net::udp6())?
-            .map(|one| (one.local_address, one.remote_address));
+            .map(|socket| (socket.local_address, socket.remote_address));
 
         // Skip ephemeral ports: a UDP client briefly holds one, and is indistinguishable from a
         // listener.

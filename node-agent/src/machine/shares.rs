@@ -104,11 +104,16 @@ pub(crate) fn share_seen_by(process: &Path, path: &Path) -> Option<String> {
     identify(&String::from_utf8_lossy(&table), &process.join("root"), path)
 }
 
+/// Identifies the share at `path` by its type, source and directory, or returns `None` if none is
+/// mounted there. `table` is a process's `mountinfo`, and `root` its root directory.
 fn identify(table: &str, root: &Path, path: &Path) -> Option<String> {
-    let above = mountinfo::mounts(table).filter(|mount| path.starts_with(&mount.point));
-    let mount = above.max_by_key(|mount| mount.point.as_os_str().len())?;
+    // The path is on the deepest mount that contains it.
+    let containing = mountinfo::mounts(table).filter(|mount| path.starts_with(&mount.point));
+    let mount = containing.max_by_key(|mount| mount.point.as_os_str().len())?;
 
     let is_local = LOCAL_FILESYSTEMS.contains(&mount.fs_type);
+    // These are bare mount points: an automount that hasn't happened, or a mere directory on the
+    // root or another local file system.
     if mount.fs_type == "autofs"
         || mount.point == Path::new("/")
         || (is_local && mount.point != path)
@@ -116,7 +121,7 @@ fn identify(table: &str, root: &Path, path: &Path) -> Option<String> {
         return None;
     }
 
-    // The disks of different machines have the same names.
+    // The disks of different machines have the same names, so use the file system's ID.
     let source = if is_local {
         format!("{:x}", rustix::fs::statvfs(root.join(path.strip_prefix("/").ok()?)).ok()?.f_fsid)
     } else {

@@ -93,6 +93,8 @@ impl NodeConditions {
         probes
     }
 
+    /// Runs one probe forever. A success is recorded at once, but a failure only after
+    /// `FAILURES_MIN` in a row.
     async fn watch(&self, probe: NodeProbe) {
         let hang_timeout = if matches!(probe, NodeProbe::SharedPath(_)) {
             SHARE_HANG_TIMEOUT
@@ -100,19 +102,22 @@ impl NodeConditions {
             HANG_TIMEOUT
         };
 
-        let mut failures = 0;
+        let mut consecutive_failures = 0;
         loop {
             let mut check = pin!(self.check(&probe));
             let result = match timeout(hang_timeout, &mut check).await {
                 Ok(result) => result,
+                // Report the hang, but keep waiting: another attempt would only block another
+                // thread.
                 Err(_) => {
                     self.record(&probe, Some(format!("{probe} hangs; see `dmesg`")));
                     check.await
                 }
             };
 
-            failures = if result.is_ok() { 0 } else { FAILURES_MIN.min(failures + 1) };
-            if result.is_ok() || failures == FAILURES_MIN {
+            consecutive_failures =
+                if result.is_ok() { 0 } else { FAILURES_MIN.min(consecutive_failures + 1) };
+            if result.is_ok() || consecutive_failures == FAILURES_MIN {
                 self.record(&probe, result.err().map(|error| format!("{error:#}")));
                 sleep(PROBE_INTERVAL).await;
             } else {

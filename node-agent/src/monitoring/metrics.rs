@@ -64,9 +64,10 @@ pub(crate) async fn serve(
 }
 
 impl Exporter {
-    /// Closes the connection after its first request, so that the timeout never cuts a later one.
+    /// Serves one request and closes the connection, so that the timeout never cuts a later one.
     async fn serve_once(self: Arc<Exporter>, stream: Connection) {
         let peer = stream.peer().clone();
+        // This token is a signal, not a cancellation: it fires when the first request arrives.
         let requested = CancellationToken::new();
         let on_request = requested.clone();
         let service = hyper::service::service_fn(move |request| {
@@ -85,6 +86,7 @@ impl Exporter {
             .initial_stream_window_size(limit);
 
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+        // `None` means that a request has arrived: finish answering it, and accept no other.
         if requested.run_until_cancelled(connection.as_mut()).await.is_none() {
             connection.as_mut().graceful_shutdown();
             // A client's mistakes aren't worth a log line.
@@ -110,10 +112,15 @@ impl Exporter {
         scraped.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
     }
 
+    /// Returns the metrics of the node and its containers in Prometheus' text format.
     fn scrape(&self) -> String {
         let machine = &self.machine;
-        let age_ms = self.contact.current().renewed_ms.map(|_| self.contact.silence_ms());
-        let mut scrape = Scrape::new(machine.credentials.certificate().map(|own| own.expires_ms));
+        // `None` until the node's lease has been renewed for the first time.
+        let leader_silence_ms =
+            self.contact.current().renewed_ms.map(|_| self.contact.silence_ms());
+        let mut scrape = Scrape::new(
+            machine.credentials.certificate().map(|certificate| certificate.expires_ms),
+        );
         let capacity = machine.about.capacity;
 
         scrape.add(
@@ -126,11 +133,12 @@ impl Exporter {
         scrape.add(
             "dray_agent_leader_contact_age_seconds",
             "Time since a leader last acknowledged a heartbeat",
-            age_ms.map(seconds),
+            leader_silence_ms.map(seconds),
         );
 
         // A frozen container may have become another node's without this one hearing of it.
-        let skips_frozen = age_ms.is_none_or(|age_ms| age_ms > CONTACT_AGE_MAX_MS);
+        let skips_frozen =
+            leader_silence_ms.is_none_or(|silence_ms| silence_ms > CONTACT_AGE_MAX_MS);
         let assignment = self.node.assignment();
         containers::add(&mut scrape, machine, &assignment, skips_frozen);
         containers::add_volumes(&mut scrape, machine, &assignment);

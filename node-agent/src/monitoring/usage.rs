@@ -87,13 +87,16 @@ pub(crate) async fn run_sampler(
     histories: watch::Sender<UsageHistories>,
     samples: RecentSamples,
 ) {
+    // Until the first sample, `before.at_ms` is zero.
     let mut before = Counters::default();
     let mut has_new_tasks = true;
     loop {
         let assignment = node.assignment();
-        let is_known = assignment.tasks.keys().eq(before.tasks.keys().map(|id| &id.task));
+        // The loop runs at the fast interval, but usually samples only at the report interval. The
+        // margin of half a step picks the step that is nearest to the due time.
+        let has_same_tasks = assignment.tasks.keys().eq(before.tasks.keys().map(|id| &id.task));
         let is_due = has_new_tasks
-            || !is_known
+            || !has_same_tasks
             || boot_ms() + FAST_INTERVAL_MS / 2 >= before.at_ms + REPORT_INTERVAL_MS;
         let sampled = machine.blocking(move |machine| {
             if is_due || is_memory_high(machine) {
@@ -105,6 +108,7 @@ pub(crate) async fn run_sampler(
 
         match sampled.await {
             Ok(Some(now)) => {
+                // Rates need two samples, so a task that has just started is sampled again soon.
                 has_new_tasks = before.at_ms == 0
                     || now.tasks.iter().any(|(id, running)| {
                         !running.is_empty() && before.tasks.get(id).is_none_or(BTreeMap::is_empty)
@@ -146,17 +150,18 @@ fn is_memory_high(machine: &Machine) -> bool {
     machine.cgroups.cgroup().usage().is_ok_and(|all| all.unreclaimable_bytes > threshold)
 }
 
+/// Samples the counters of the machine and of the assigned tasks' running containers.
 fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
     let mut tasks = BTreeMap::new();
     let mut volume_bytes = BTreeMap::new();
     for task in assignment.tasks.values() {
         let id = task.instance();
-        let running = |(member, container): (InstanceContainer, &Container)| {
+        let usage_if_running = |(member, container): (InstanceContainer, &Container)| {
             let usage = machine.cgroup(&member).usage().ok().filter(|usage| usage.pids > 0)?;
             Some((member.number, (usage, container.resources.limits.cpu.map(|limit| limit.0))))
         };
         let containers = InstanceContainer::containers(&id, task);
-        tasks.insert(id, containers.into_iter().filter_map(running).collect());
+        tasks.insert(id, containers.into_iter().filter_map(usage_if_running).collect());
 
         let volumes = task.volumes.iter().map(|volume| local_volume(machine, &volume.dir));
         volume_bytes.insert(task.task.clone(), volumes.map(|local| local.used_bytes()).sum());
@@ -182,6 +187,7 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
     })
 }
 
+/// Computes the usage between two samples, and adds it to `histories`.
 fn record(
     machine: &Machine,
     histories: &mut UsageHistories,
@@ -190,17 +196,19 @@ fn record(
 ) {
     let mut usage = NodeUsage::default();
     for (id, containers) in &now.tasks {
-        let mut each = Vec::new();
+        // Only a container that is in both samples has rates.
+        let mut container_usages = Vec::new();
         for (number, (later, limit)) in containers {
             if let Some((earlier, _)) = before.tasks.get(id).and_then(|task| task.get(number)) {
-                each.push(rates(earlier, later, *limit, now.at_ms - before.at_ms));
+                container_usages.push(rates(earlier, later, *limit, now.at_ms - before.at_ms));
             }
         }
 
-        let used = match each.into_iter().reduce(combine) {
+        let used = match container_usages.into_iter().reduce(combine) {
             Some(used) => used,
             // A restarting task keeps its history and counts as using nothing in the meantime.
             None if histories.tasks.contains_key(&id.task) => TaskUsage::default(),
+            // A new task has no rates yet.
             None => continue,
         };
         let volume_bytes = now.volume_bytes[&id.task];
@@ -210,12 +218,12 @@ fn record(
     // Keep the last value of non-task usage during a migration, whose overhead is brief and whose
     // memory already counts for its task. Also keep it while a task has no rates yet, or that task
     // would count as non-task usage.
-    let is_complete = now
+    let has_all_rates = now
         .tasks
         .iter()
         .all(|(id, containers)| containers.is_empty() || usage.tasks.contains_key(&id.task));
     usage.other = match &histories.other {
-        Some(other) if is_migrating || !is_complete => other.last,
+        Some(other) if is_migrating || !has_all_rates => other.last,
         _ => non_task_usage(machine, usage.total(), before, now),
     };
 
@@ -225,8 +233,9 @@ fn record(
 }
 
 /// Computes how much of the node's capacity goes to steal time and to processes outside of tasks.
-/// With `[capacity]`, those have the rest of the machine's CPUs first, and their memory doesn't
-/// count.
+///
+/// If `[capacity]` offers only part of the machine, those processes are assumed to use the rest:
+/// their CPU time counts only where it exceeds that rest, and their memory doesn't count.
 fn non_task_usage(
     machine: &Machine,
     tasks: TaskUsage,
@@ -237,16 +246,17 @@ fn non_task_usage(
     let capacity = machine.about.capacity;
     let unused_millis = capacity.cpu_millis.saturating_sub(tasks.cpu_millis);
 
-    // No migration between nodes on one kernel would escape its other processes.
-    let is_inescapable = configured.cpu.is_some() && machine.config.shares_kernel();
-    let cpu_millis = if is_inescapable {
+    // Nodes on one kernel all compete with the same processes, so migrating a task between them
+    // wouldn't help.
+    let ignores_cpu = configured.cpu.is_some() && machine.config.shares_kernel();
+    let cpu_millis = if ignores_cpu {
         0
     } else {
         unavailable_millis(unused_millis, machine.about.capabilities.cpus, before.ticks, now.ticks)
     };
 
     let taken_bytes = capacity.memory_bytes.saturating_sub(now.available_bytes);
-    let bytes = if configured.memory.is_some() {
+    let memory_bytes = if configured.memory.is_some() {
         0
     } else {
         taken_bytes.saturating_sub(tasks.unreclaimable_bytes)
@@ -254,8 +264,8 @@ fn non_task_usage(
 
     TaskUsage {
         cpu_millis,
-        working_set_bytes: bytes,
-        unreclaimable_bytes: bytes,
+        working_set_bytes: memory_bytes,
+        unreclaimable_bytes: memory_bytes,
         ..TaskUsage::default()
     }
 }
@@ -269,19 +279,21 @@ fn rates(
     elapsed_ms: u64,
 ) -> TaskUsage {
     let rate = |before_us: u64, now_us: u64| now_us.saturating_sub(before_us) / elapsed_ms.max(1);
-    let share =
+    let pressure_permille =
         |before_us, now_us| u32::try_from(rate(before_us, now_us).min(1000)).unwrap_or(1000);
     let cpu_millis = rate(before.cpu_us, now.cpu_us);
     let pressures = before.pressure.zip(now.pressure);
 
     TaskUsage {
         cpu_millis,
-        cpu_pressure_permille: pressures.map(|(before, now)| share(before.cpu_us, now.cpu_us)),
+        cpu_pressure_permille: pressures
+            .map(|(before, now)| pressure_permille(before.cpu_us, now.cpu_us)),
         memory_pressure_permille: pressures
-            .map(|(before, now)| share(before.memory_us, now.memory_us)),
+            .map(|(before, now)| pressure_permille(before.memory_us, now.memory_us)),
         is_at_limit: limit_millis.is_some_and(|limit| cpu_millis * 100 >= limit * AT_LIMIT_PERCENT),
         working_set_bytes: now.working_set_bytes,
         unreclaimable_bytes: now.unreclaimable_bytes,
+        // Volumes belong to the task, so the caller fills this in.
         volume_bytes: 0,
     }
 }

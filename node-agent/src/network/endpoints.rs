@@ -79,7 +79,9 @@ pub(crate) async fn run_resolver(
     lookup_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     idle_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
+    // The lookups of each sender in the current interval, for the rate limit.
     let mut lookup_counts: BTreeMap<Option<Ipv4Addr>, u32> = BTreeMap::new();
+    // Make the loop apply the current assignment first.
     assignment.mark_changed();
     loop {
         // All arms are cancel-safe: each either only waits, or consumes its whole result at once.
@@ -103,6 +105,7 @@ pub(crate) async fn run_resolver(
                 resolver.check_pending_lookups().await;
             }
             _ = idle_scan.tick() => resolver.unsubscribe_idle().await,
+            // This arm only drives the subscription, and never completes.
             () = &mut stream => {}
         }
     }

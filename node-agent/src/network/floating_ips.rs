@@ -121,17 +121,18 @@ impl FloatingIps {
             || self.acquired.borrow().values().any(|other| *other == id)
     }
 
-    /// Runs for the lifetime of the agent.
+    /// Keeps the routes to all floating IPs up to date, and runs an ARP responder for each one of a
+    /// local or incoming task, for the lifetime of the agent.
     pub(crate) async fn run(self, catalog: Catalog) -> Result<()> {
         let mut assignment = self.node.watch_assignment();
-        let mut known = catalog.watch();
+        let mut catalog_changes = catalog.watch();
         assignment.wait_for(|_| self.machine.network().is_ok()).await?;
 
         let _hook = AbortOnDropHandle::new(tokio::spawn(hook::run(self.clone())));
         let mut veths = self.machine.network()?.watch_veths();
         let mut repairs = interval(REPAIR_INTERVAL);
         let mut responders = BTreeMap::new();
-        let mut routes = None;
+        let mut applied_routes = None;
 
         loop {
             let assigned = assignment.borrow_and_update().clone();
@@ -139,6 +140,7 @@ impl FloatingIps {
                 .owned_and_incoming()
                 .filter_map(|task| Some(((task.instance(), task.floating_ip?), task.ip)))
                 .collect();
+            // Dropping a responder's handle stops it.
             responders.retain(|key, _| local.contains_key(key));
 
             for key in local.keys() {
@@ -148,7 +150,7 @@ impl FloatingIps {
                 responders.entry(key.clone()).or_insert_with(respond);
             }
 
-            if let Err(error) = self.sync_routes(&catalog, &local, &mut routes).await {
+            if let Err(error) = self.sync_routes(&catalog, &local, &mut applied_routes).await {
                 tracing::error!("failed to update the routes to floating IPs: {error:#}");
             }
 
@@ -156,16 +158,19 @@ impl FloatingIps {
                 // All arms are cancel-safe: a watch channel stays marked as changed.
                 changed = assignment.changed() =>
                     changed.context("the agent's main loop (node actor) has exited")?,
-                _ = known.changed() => {}
+                _ = catalog_changes.changed() => {}
                 _ = veths.changed(), if !local.is_empty() => {}
-                _ = repairs.tick() => routes = None,
+                // Forgetting the routes rewrites them, in case somebody has changed them.
+                _ = repairs.tick() => applied_routes = None,
             }
         }
     }
 
-    /// Routes an address only once its task has passed [`check_unused`], so that a pool that
-    /// contains a router's address doesn't cut the nodes off. `applied` is `None` while the
-    /// kernel's routes are unknown.
+    /// Routes each floating IP to its task's IP. `local` maps this node's instances and their
+    /// floating IPs to the tasks' IPs. `applied` is `None` while the kernel's routes are unknown.
+    ///
+    /// An address is routed only once its task has passed [`check_unused`], so that a pool that
+    /// contains a router's address doesn't cut the nodes off.
     async fn sync_routes(
         &self,
         catalog: &Catalog,
@@ -174,13 +179,15 @@ impl FloatingIps {
     ) -> Result<()> {
         let network = self.machine.network()?;
         let catalog = catalog.current();
+        // If this call fails, the routes are left as unknown.
         let before = applied.take();
         let mut wanted: BTreeMap<_, _> =
-            catalog.floating_ips().map(|(address, task, _)| (address, task)).collect();
+            catalog.floating_ips().map(|(address, task_ip, _)| (address, task_ip)).collect();
 
-        for ((id, ip), task) in local {
+        for ((id, ip), task_ip) in local {
+            // `Some` means that the instance has a veth pair, which it gets only after that check.
             if network.is_unblocked(&id.to_string()).await?.is_some() {
-                wanted.insert(ip.address, *task);
+                wanted.insert(ip.address, *task_ip);
             }
         }
 
@@ -203,6 +210,8 @@ impl FloatingIps {
         }
     }
 
+    /// Answers ARP requests for a floating IP while this node serves its task, and announces the
+    /// address each time that it begins to. Returns only on failure.
     async fn try_respond(&self, id: &InstanceId, ip: FloatingIp) -> Result<()> {
         let network = self.machine.network()?;
         let mut veths = network.watch_veths();
@@ -210,10 +219,13 @@ impl FloatingIps {
         let mut announced = 0;
         let responder = network.arp_responder(ip.address, ip.network).await?;
 
-        // A restarted agent doesn't know whether it has yielded.
-        let mut has_served = false;
+        // The node holds the address from when the task is unblocked. A frozen source keeps it
+        // until the target takes over. A restarted agent doesn't know whether that has happened, so
+        // it starts without the address.
+        let mut holds_address = false;
         loop {
-            // All arms are cancel-safe.
+            // All arms are cancel-safe. `None` means that no request has arrived, but a check is
+            // due.
             let requester = tokio::select! {
                 requester = responder.next_request() => Some(requester?),
                 changed = veths.changed() =>
@@ -225,14 +237,15 @@ impl FloatingIps {
             // Nothing is awaited between these checks and the answer.
             let assignment = self.node.assignment();
             let yielded = self.yielded.lock();
-            let latest =
+            let latest_migration =
                 assignment.migrations.values().rfind(|migration| migration.task.task == id.task);
-            let is_leaving = latest.is_some_and(|latest| {
+            let awaits_take_over = latest_migration.is_some_and(|latest| {
                 latest.side == Side::Source && !yielded.contains(&latest.migration)
             });
-            has_served = is_unblocked || (has_served && is_leaving);
+            holds_address = is_unblocked || (holds_address && awaits_take_over);
 
-            let serves = has_served && self.node.task(id).is_ok_and(|task| self.has_lease(&task));
+            let serves =
+                holds_address && self.node.task(id).is_ok_and(|task| self.has_lease(&task));
             match (serves, requester) {
                 (false, _) => announced = 0,
                 (true, Some(requester)) => responder.reply(requester)?,

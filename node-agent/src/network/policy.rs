@@ -107,22 +107,22 @@ impl PolicyEnforcer {
         id: &InstanceId,
         task: &TaskAssignment,
     ) -> Result<()> {
-        let neighbors = Peer::Namespace(id.task.namespace().into());
+        // The tasks of an isolated namespace admit their own namespace by name.
+        let own_namespace = Peer::Namespace(id.task.namespace().into());
         let is_isolated =
-            task.network.allow_from.as_ref().is_some_and(|peers| peers.contains(&neighbors));
+            task.network.allow_from.as_ref().is_some_and(|peers| peers.contains(&own_namespace));
         if is_isolated || !task.network.host_aliases.is_empty() {
             self.wait_for_catalog(&id.task).await;
         }
 
-        let mut guarded = self.firewall.subscribe();
+        let mut status = self.firewall.subscribe();
         let name = id.to_string();
-        let knows = |guarded: &FirewallStatus| {
-            guarded.failure.is_some() || guarded.instances.contains(&name)
-        };
-        let found = timeout(FIREWALL_READY_TIMEOUT, guarded.wait_for(knows)).await;
-        let found = found.context("timed out waiting for the node's firewall")??;
+        let is_decided =
+            |status: &FirewallStatus| status.failure.is_some() || status.instances.contains(&name);
+        let decided = timeout(FIREWALL_READY_TIMEOUT, status.wait_for(is_decided)).await;
+        let decided = decided.context("timed out waiting for the node's firewall")??;
 
-        match &found.failure {
+        match &decided.failure {
             Some(failure) if task.network.needs_firewall() => {
                 bail!(
                     "the task's network policy requires a firewall, which is unavailable on this \
@@ -150,21 +150,26 @@ impl PolicyEnforcer {
     /// assignment and the workload catalog, for the lifetime of the agent.
     pub(crate) async fn run(self, machine: Machine, node: NodeHandle) -> Result<()> {
         let mut assignment = node.watch_assignment();
-        let mut known = self.catalog.watch();
+        let mut catalog_changes = self.catalog.watch();
 
         // The node's network is set up before its first assignment arrives.
         assignment.wait_for(|_| machine.network().is_ok()).await?;
         assignment.mark_changed();
-        tokio::spawn(connections::close_departed(machine.clone(), node.clone(), known.clone()));
+        tokio::spawn(connections::close_departed(
+            machine.clone(),
+            node.clone(),
+            catalog_changes.clone(),
+        ));
 
         let mut services = open_services(&machine, &self.catalog);
         let mut applied = AppliedState::default();
-        let mut checks = tokio::time::interval(HOST_CHECK_INTERVAL);
-        checks.reset();
+        let mut host_checks = tokio::time::interval(HOST_CHECK_INTERVAL);
+        // Skip the immediate first tick.
+        host_checks.reset();
 
         loop {
             let assigned = assignment.borrow_and_update().clone();
-            let catalog = known.borrow_and_update().clone();
+            let catalog = catalog_changes.borrow_and_update().clone();
             if let Some(services) = &mut services
                 && let Err(error) = services.replace(&rules::services(&catalog))
             {
@@ -177,13 +182,17 @@ impl PolicyEnforcer {
                 reserved_ports: machine.reserved_ports(&assigned.schedulers),
             };
             let wanted = compute_rules(assigned.clone(), catalog.clone(), host).await?;
+            // Update the firewall. A change that only removes migrated tasks may be put off.
             applied.migrated.extend(rules::migrated_away(&assigned));
 
             if applied.is_reload_due(&wanted, Instant::now()) {
                 applied.rules = self.apply_firewall(&machine, applied.rules.take(), wanted).await;
             }
 
+            // A stopping task waits until the nodes have applied a catalog that no longer routes to
+            // it.
             self.deregistration.record_applied(&catalog);
+            // The WireGuard peers and the MTU depend only on the cluster's nodes.
             if applied.nodes.as_ref() != Some(&catalog.nodes) {
                 match sync_encryption(&machine, &catalog).await {
                     Ok(()) => applied.nodes = Some(catalog.nodes.clone()),
@@ -201,15 +210,16 @@ impl PolicyEnforcer {
                 // Both watch arms are cancel-safe: the channel stays marked as changed.
                 changed = assignment.changed() =>
                     changed.context("the agent's main loop (node actor) has exited")?,
-                _ = known.changed() => {}
+                _ = catalog_changes.changed() => {}
                 () = sleep_until(applied.reload_at.unwrap_or_else(Instant::now)),
                     if applied.reload_at.is_some() => {}
-                _ = checks.tick() => repair_host(&machine, &mut applied).await?,
+                _ = host_checks.tick() => repair_host(&machine, &mut applied).await?,
             }
         }
     }
 
-    /// Replaces the firewall rules. Returns the rules if the kernel accepted them.
+    /// Replaces the firewall rules `before` with `rules`, and tells the containers that wait for
+    /// them. Returns the rules if the kernel accepted them.
     async fn apply_firewall(
         &self,
         machine: &Machine,

@@ -54,13 +54,14 @@ pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Res
 
     let instances = join_all(ids.iter().map(|id| inspect(parts, id, assignment))).await;
     let observed = ObservedState { instances: ids.iter().cloned().zip(instances).collect() };
+    // Release the links and volumes of instances whose containers no longer exist.
     sweep_links(&parts.lifecycle.machine, &observed).await;
 
-    let known = assignment.volumes.keys().cloned().collect();
+    let kept_volumes = assignment.volumes.keys().cloned().collect();
     if let Err(error) = parts
         .lifecycle
         .machine
-        .blocking(move |machine| close_volumes_except(machine, &ids, &known))
+        .blocking(move |machine| close_volumes_except(machine, &ids, &kept_volumes))
         .await
     {
         tracing::warn!("failed to release the volumes of removed containers: {error:#}");
@@ -80,14 +81,16 @@ pub(crate) async fn inspect(
     let found =
         async { anyhow::Ok((find(machine, id).await?, sidecar_states(machine, id).await?)) };
     let mut instance = match timeout(SHIM_REPLY_TIMEOUT, found).await {
-        Ok(Ok((Adopted::Live(container, state), others))) => {
-            live(parts, id, &container, &merge_states(*state, &others), assignment)
+        Ok(Ok((Adopted::Live(container, state), sidecars))) => {
+            live(parts, id, &container, &merge_states(*state, &sidecars), assignment)
         }
         Ok(Ok((Adopted::Dead(state), _))) => dead(state.as_deref()),
         Ok(Err(error)) => failed(format!("{error:#}")),
         Err(_) => unknown(parts, id),
     };
 
+    // Sidecars that have outlived their main container aren't adopted. If a sidecar or the agent
+    // has ended the task, that is the exit to report.
     if matches!(instance.stage, InstanceStage::Exited | InstanceStage::Failed) {
         kill_sidecars(machine, id);
         if let Some(cause) = exit_cause(machine, id) {
@@ -152,6 +155,9 @@ fn unknown(parts: &ActionContext, id: &InstanceId) -> Instance {
     Instance::new(InstanceStage::Unresponsive, unix_ms())
 }
 
+/// Starts watching a task whose main container's shim responds, and returns its observed state.
+/// `state` is merged from all its containers. Its `held` is the CRIU hook in which a restore waits;
+/// at `PostRestore` the processes are complete, and wait for the commit.
 fn live(
     parts: &ActionContext,
     id: &InstanceId,
@@ -165,6 +171,8 @@ fn live(
         return unknown(parts, id);
     }
 
+    // A start or restore that was interrupted earlier counts as failed, so its sidecars need no
+    // watchers.
     let is_started =
         state.phase == ContainerPhase::Running || state.held == Some(RestoreHook::PostRestore);
     let mut watched = if is_started { watch_sidecars(&parts.lifecycle, id) } else { Ok(()) };
@@ -178,7 +186,8 @@ fn live(
         return unknown(parts, id);
     }
 
-    // A container that CRIU is restoring gets its limits when it resumes.
+    // The previous agent may have died while it throttled the task for a pre-copy. A container that
+    // CRIU is restoring gets its limits when it resumes.
     if state.held.is_none()
         && let Err(error) = lift_throttle(&parts.lifecycle.machine, id)
     {
@@ -208,6 +217,7 @@ fn live(
     instance.filling = state.loading_pages;
     instance.has_run |= state.phase == ContainerPhase::Running;
 
+    // Continue an interrupted post-copy.
     if state.loading_pages {
         fetch(&parts.target, id);
     }

@@ -59,7 +59,7 @@ pub(crate) async fn perform(
     action: InstanceAction,
     cancel: CancellationToken,
 ) {
-    let ends_a_transfer = matches!(
+    let may_end_transfer = matches!(
         action,
         InstanceAction::Release
             | InstanceAction::Thaw
@@ -118,6 +118,7 @@ pub(crate) async fn perform(
             send::retain_frozen(&parts.source, &id).await;
             None
         }
+        // The node actor cancels actions itself.
         InstanceAction::Cancel => None,
     };
 
@@ -128,7 +129,7 @@ pub(crate) async fn perform(
         parts.lifecycle.node.send_event(&id, event).await;
     }
 
-    if ends_a_transfer {
+    if may_end_transfer {
         trim_heap_soon().await;
     }
 }
@@ -184,6 +185,7 @@ async fn start_and_report(
     let (sender, start_reported) = oneshot::channel();
     if let Err(error) = cancellable(cancel, start(parts, id, task, start_reported)).await {
         let failed = |error| InstanceEvent::StartFailed { message: format!("{error:#}") };
+        // The error is an `ExitCause` if an init container has failed.
         return Some(error.downcast().map_or_else(failed, InstanceEvent::InitFailed));
     }
 

@@ -109,14 +109,17 @@ impl StateStore {
                 );
                 None
             });
+        // An assignment from before a reboot is void. Only the schedulers' addresses are kept.
         let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
         let assignment = accepted
             .map_or(Assignment { schedulers, ..Assignment::default() }, |file| {
                 Arc::unwrap_or_clone(file.assignment)
             });
 
-        let synced = read_json::<PositionOnly>(&self.synced_path())?.and_then(|file| file.position);
-        let position = LogPosition::latest([synced, assignment.position]);
+        // The log position must survive a reboot, and the copy on disk may lag behind.
+        let synced_position =
+            read_json::<PositionOnly>(&self.synced_path())?.and_then(|file| file.position);
+        let position = LogPosition::latest([synced_position, assignment.position]);
         Ok(PersistedState {
             membership,
             assignment: Arc::new(Assignment { generation: 0, position, ..assignment }),

@@ -32,28 +32,29 @@ pub(super) async fn run(
 ) -> Result<(), ProbeFailure> {
     let request = ExecRequest { args: command.to_vec(), ..ExecRequest::default() };
     let id = id.clone();
-    let begun = machine.blocking(move |machine| {
+    let started = machine.blocking(move |machine| {
         let (container, _) = live(machine, &id)?;
         let exec = container.exec(&machine.runtime, &request).map_err(|error| anyhow!(error))?;
-        let line = KillOnDrop(exec.as_fd().try_clone_to_owned()?);
-        Ok((exec, line, guard))
+        let kill_on_drop = KillOnDrop(exec.as_fd().try_clone_to_owned()?);
+        Ok((exec, kill_on_drop, guard))
     });
-    let not_run = |error| failure(format!("failed to run {}: {error:#}", display_name(command)));
-    let (exec, _line, guard) = begun.await.map_err(not_run)?;
+    let failed_to_run =
+        |error| failure(format!("failed to run {}: {error:#}", display_name(command)));
+    let (exec, _kill_on_drop, guard) = started.await.map_err(failed_to_run)?;
 
     // A command may hang for its whole timeout, so it must not take one of the threads that all
     // tasks share.
-    let (sender, ended) = oneshot::channel();
-    let waiting = std::thread::Builder::new().name("probe".into()).spawn(move || {
-        let ended = wait_with_output(exec);
+    let (sender, exited) = oneshot::channel();
+    let spawned = std::thread::Builder::new().name("probe".into()).spawn(move || {
+        let result = wait_with_output(exec);
         drop(guard);
         // The probe may have timed out.
-        let _ = sender.send(ended);
+        let _ = sender.send(result);
     });
-    waiting.map_err(|error| not_run(error.into()))?;
+    spawned.map_err(|error| failed_to_run(error.into()))?;
 
     let (exit, output) =
-        ended.await.unwrap_or_else(|panicked| Err(panicked.into())).map_err(not_run)?;
+        exited.await.unwrap_or_else(|panicked| Err(panicked.into())).map_err(failed_to_run)?;
     match exit.code {
         0 => Ok(()),
         code => Err(ProbeFailure {
@@ -85,6 +86,7 @@ fn wait_with_output(mut exec: Exec) -> Result<(ExecExit, String)> {
     let mut outputs = vec![File::from(stdout), File::from(stderr)];
     let mut captured = Vec::new();
     loop {
+        // The first descriptor becomes readable when the command exits. The others are its outputs.
         let mut fds = vec![PollFd::new(&exec, PollFlags::IN)];
         fds.extend(outputs.iter().map(|output| PollFd::new(output, PollFlags::IN)));
         match poll(&mut fds, None) {
@@ -93,9 +95,11 @@ fn wait_with_output(mut exec: Exec) -> Result<(ExecExit, String)> {
         };
 
         let ready: Vec<bool> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
-        let mut heard = ready[1..].iter();
+        let mut output_readiness = ready[1..].iter();
+        // Read each output that is ready, and drop those that have ended.
         outputs.retain_mut(|output| {
-            !heard.next().is_some_and(|heard| *heard) || read_output(output, &mut captured)
+            !output_readiness.next().is_some_and(|has_data| *has_data)
+                || read_output(output, &mut captured)
         });
         if ready[0] {
             return Ok((exec.wait()?, first_line(&captured)));

@@ -38,26 +38,29 @@ pub(super) async fn run_post_start(
 }
 
 /// Runs a running container's `preStop` hook, if it has one, for at most the grace period. A
-/// failure becomes an event, and doesn't keep the container from being stopped.
+/// failure becomes an event, and doesn't keep the container from being stopped. `container_task` is
+/// the task with its template reduced to this one container.
 pub(crate) async fn run_pre_stop(
     machine: &Machine,
     node: &NodeHandle,
-    (member, own): (InstanceContainer, TaskAssignment),
+    (member, container_task): (InstanceContainer, TaskAssignment),
 ) {
-    let Some(hook) = &own.template.container().lifecycle.pre_stop else { return };
-    let limit = own.template.termination_grace_period;
+    let Some(hook) = &container_task.template.container().lifecycle.pre_stop else { return };
+    let limit = container_task.template.termination_grace_period;
     if limit.is_zero() || member.finished(machine).is_some() {
         return;
     }
 
     // A stopping container can't migrate, so the hook needs no mutual exclusion with migrations.
-    if let Err(failure) = run(machine, &ProbeLocks::default(), (&member, &own), hook, limit).await {
+    if let Err(failure) =
+        run(machine, &ProbeLocks::default(), (&member, &container_task), hook, limit).await
+    {
         let message = format!(
             "the preStop hook of container {} failed: {}",
-            own.template.container().name,
+            container_task.template.container().name,
             failure.summary
         );
-        node.warn(Some(&own.task), "PreStopFailed", message);
+        node.warn(Some(&container_task.task), "PreStopFailed", message);
     }
 }
 

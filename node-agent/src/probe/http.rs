@@ -28,7 +28,7 @@ pub(super) async fn get(
     let host = address.to_string();
     let defaults = [("host", host.as_str()), ("user-agent", "dray-probe"), ("connection", "close")];
     for (name, value) in defaults {
-        if !headers.keys().any(|own| own.eq_ignore_ascii_case(name)) {
+        if !headers.keys().any(|given| given.eq_ignore_ascii_case(name)) {
             request = request.header(name, value);
         }
     }
@@ -39,7 +39,7 @@ pub(super) async fn get(
         .body(String::new())
         .map_err(|error| failure(format!("invalid HTTP request for :{port}{path}: {error}")))?;
 
-    let answer = match scheme {
+    let response = match scheme {
         Scheme::Http => send(stream, request).await,
         Scheme::Https => {
             let encrypted = tls::connect(stream, address.ip().into())
@@ -48,8 +48,9 @@ pub(super) async fn get(
             send(encrypted, request).await
         }
     };
-    let status =
-        answer.map_err(|_| failure(format!("no valid HTTP response from :{port}{path}")))?.status();
+    let status = response
+        .map_err(|_| failure(format!("no valid HTTP response from :{port}{path}")))?
+        .status();
 
     if status.is_success() || status.is_redirection() {
         Ok(())

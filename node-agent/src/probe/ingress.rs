@@ -12,7 +12,8 @@ use super::{check, http, tls};
 
 const HTTPS_PORT: u16 = 443;
 
-/// Inspects the ingress at `ip`. A host without a certificate is left out.
+/// Asks the ingress at `ip` whether it answers at `status_path`, and if so, which certificate it
+/// presents for each of `hosts`. A host without a certificate is left out.
 pub(crate) async fn inspect_ingress(
     ip: Ipv4Addr,
     status_path: &str,

@@ -48,22 +48,27 @@ pub(super) fn task_health_with(
     id: &InstanceId,
     known: Option<(&InstanceContainer, &HealthStatus)>,
 ) -> HealthStatus {
-    let of = |member: &InstanceContainer| match known {
-        Some((whose, health_status)) if whose.number == member.number => health_status.clone(),
+    let probed_health = |member: &InstanceContainer| match known {
+        Some((known_member, health_status)) if known_member.number == member.number => {
+            health_status.clone()
+        }
         Some(_) | None => {
             load_health(machine, member).map(|record| record.status).unwrap_or_default()
         }
     };
 
-    let all = list_containers(machine, id).unwrap_or_else(|_| vec![InstanceContainer::main(id)]);
-    let standings = all.iter().filter_map(|member| {
+    let members =
+        list_containers(machine, id).unwrap_or_else(|_| vec![InstanceContainer::main(id)]);
+    let statuses = members.iter().filter_map(|member| {
         let health_status = match member.finished(machine) {
+            // A sidecar that waits for its restart has its health in the backoff. A container that
+            // has finished for good doesn't count.
             Some(finished) => finished.restart?.health,
-            None => of(member),
+            None => probed_health(member),
         };
         Some((member.name.clone(), health_status))
     });
-    match standings.collect::<Vec<_>>().as_slice() {
+    match statuses.collect::<Vec<_>>().as_slice() {
         [(_, only)] => only.clone(),
         several => combined_health(several.iter().cloned()),
     }

@@ -22,6 +22,7 @@ pub(super) fn verify(
     files: &BTreeMap<Archive, ArchiveDestination>,
     expected: &TreeChecksums,
 ) -> Result<()> {
+    // A missing checksum must not pass as a match, so first check that everything is covered.
     for member in list_containers(machine, id)? {
         let is_dumped =
             files.contains_key(&Archive::Checkpoint.for_container(member.secondary_name()));

@@ -60,10 +60,14 @@ pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
         let mut assignment = target.node.watch_assignment();
         // The persisted assignment may not include the migration yet, but an assignment from a
         // leader does.
-        let known =
-            assignment.wait_for(|now| now.generation > 0 || incoming(now, &id).is_some()).await;
-        let Some(migration) = known.ok().and_then(|now| incoming(&now, &id)) else { return };
+        let known = assignment
+            .wait_for(|current| current.generation > 0 || incoming(current, &id).is_some())
+            .await;
+        let Some(migration) = known.ok().and_then(|current| incoming(&current, &id)) else {
+            return;
+        };
 
+        // Keep trying: without the fetch, the task would wait for its pages forever.
         let members = loop {
             match active_containers(&target.machine, &id) {
                 Ok(members) => break members,
@@ -101,7 +105,8 @@ async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) 
     let id = &member.instance;
     while let Some(container) = paging_container(target, member).await {
         let migration = incoming(&target.node.assignment(), id);
-        let lost = match migration {
+        // `Some` if the remaining memory can never be fetched. Otherwise the loop tries again.
+        let lost_reason = match migration {
             None => Some("the migration source has released the memory".to_owned()),
             Some(migration) => match session(target, (&container, member.number), &migration).await
             {
@@ -109,15 +114,15 @@ async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) 
                 Err(PostcopyError::Lost(reason)) => Some(reason),
                 Err(PostcopyError::Transient(error)) => {
                     tracing::debug!(instance = %id, "failed to fetch post-copy memory: {error:#}");
-                    let lost = is_source_lost(&target.node.assignment(), id);
-                    lost.then(|| {
+                    let is_lost = is_source_lost(&target.node.assignment(), id);
+                    is_lost.then(|| {
                         format!("{} was lost before the post-copy completed", migration.peer)
                     })
                 }
             },
         };
 
-        if let Some(reason) = lost
+        if let Some(reason) = lost_reason
             && let Err(error) = report_memory_lost(&container, &reason).await
         {
             tracing::warn!(
@@ -173,13 +178,15 @@ async fn send_to_pager(
 }
 
 /// Answers the page requests of a container's pager (userfaultfd handler) with pages from the
-/// migration's source, until the pager disconnects.
+/// migration's source, until the pager disconnects. `number` is the container's index in its task.
 async fn session(
     target: &MigrationTarget,
     (container, number): (&Container, u32),
     migration: &MigrationAssignment,
 ) -> Result<(), PostcopyError> {
     let source = rpc::peer_client(&target.machine, &migration.peer, migration.peer_address)?;
+    // A page that a process is waiting for has its own stream, so that it never queues behind the
+    // background transfer.
     let mut urgent = PageStream::open(source.clone(), migration.migration, number, false).await?;
     let mut background = PageStream::open(source, migration.migration, number, true).await?;
     let container = container.clone();
@@ -187,22 +194,22 @@ async fn session(
     let pager = register_async(pager)?;
 
     loop {
-        let waits = !urgent.pending.is_empty() || !background.pending.is_empty();
+        let awaits_response = !urgent.pending.is_empty() || !background.pending.is_empty();
         let has_room = urgent.has_capacity() && background.has_capacity();
         tokio::select! {
             biased;
             // All arms are cancel-safe: none has consumed a message while it is pending.
             answer = urgent.responses.message() => urgent.handle_response(&pager, answer).await?,
-            wanted = pager.async_io(Interest::READABLE, PagerConnection::recv_request),
+            received = pager.async_io(Interest::READABLE, PagerConnection::recv_request),
                 if has_room => {
-                let Some(want) = wanted? else { return Ok(()) };
-                let watched = LiveProgress::fetching(want.left_bytes);
-                target.transfers.publish(migration.migration, watched);
-                if want.urgent { urgent.request(want)? } else { background.request(want)? }
+                let Some(request) = received? else { return Ok(()) };
+                let progress = LiveProgress::fetching(request.left_bytes);
+                target.transfers.publish(migration.migration, progress);
+                if request.urgent { urgent.request(request)? } else { background.request(request)? }
             }
             answer = background.responses.message() =>
                 background.handle_response(&pager, answer).await?,
-            () = tokio::time::sleep(SOURCE_RESPONSE_TIMEOUT), if waits => {
+            () = tokio::time::sleep(SOURCE_RESPONSE_TIMEOUT), if awaits_response => {
                 return Err(PostcopyError::Transient(anyhow!(
                     "timed out waiting for pages from {}",
                     migration.peer
@@ -279,21 +286,22 @@ impl PageStream {
 async fn deliver(
     pager: &AsyncFd<PagerConnection>,
     container: u32,
-    want: &PageRequest,
-    answer: PagesResponse,
+    request: &PageRequest,
+    response: PagesResponse,
 ) -> Result<()> {
-    let process = want.process;
-    let mut zeros = Ranges::from_iter([want.pages]);
-    for message in answer.pages {
+    let process = request.process;
+    let mut zeros = Ranges::from_iter([request.pages]);
+    for message in response.pages {
         let pages = decode(message)?;
-        let foreign = pages.ranges.subtract(&Ranges::from_iter([want.pages]));
+        let unrequested = pages.ranges.subtract(&Ranges::from_iter([request.pages]));
         ensure!(
-            pages.process == process_number(container, process) && foreign.is_empty(),
+            pages.process == process_number(container, process) && unrequested.is_empty(),
             "the source sent pages that were not requested"
         );
         zeros = zeros.subtract(&pages.ranges);
 
         let mut data = pages.data;
+        // `data` has the spans' bytes back to back. A message to the pager has a limited size.
         for span in pages.ranges.iter() {
             for start in (span.start..span.end).step_by(SUPPLY_BYTES_MAX) {
                 let piece = Span { start, end: span.end.min(start + SUPPLY_BYTES_MAX as u64) };

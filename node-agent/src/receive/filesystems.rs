@@ -88,11 +88,13 @@ pub(super) fn find_taken_device(
     machine: &Machine,
     identity: &FileIdentity,
 ) -> Result<Option<Renumbering>> {
+    // Volumes are on loop devices.
     let is_taken = |minor: &&u32| !CHOSEN_MINORS.contains(minor) || LoopDevice::is_taken(**minor);
     if let Some(&minor) = identity.volumes.values().find(is_taken) {
         return Ok(Some(Renumbering::Taken { major: LOOP_MAJOR, minor }));
     }
 
+    // Roots and tmpfs mounts are on anonymous devices, whose major number is zero.
     let minors: Vec<u32> =
         identity.containers.values().flat_map(ContainerIdentity::minors).collect();
     let taken = match minors.iter().find(|minor| *minor > ANONYMOUS_MINORS.end()) {
@@ -121,55 +123,63 @@ pub(super) fn with_permits(permits: &[PathBuf], work: impl FnOnce() -> Result<()
 }
 
 impl IncomingFilesystems {
-    /// Creates the empty file systems. With a `renumbering`, they get the device numbers of a new
-    /// task. Otherwise a number that has been taken at the last moment shows in
-    /// [`Self::renumbering`].
+    /// Creates the task's empty file systems, and attaches its volumes.
+    ///
+    /// If `renumbering` already gives a reason why the device numbers can't be kept, they get those
+    /// of a new task. Otherwise they get the source's, and a number that turns out to be taken
+    /// shows in [`Self::renumbering`].
     pub(super) fn create(
         target: &MigrationTarget,
         task: &IncomingTask,
         renumbering: Option<Renumbering>,
     ) -> Result<Self> {
         let machine = &target.machine;
-        let mut new = IncomingFilesystems { renumbering, ..IncomingFilesystems::default() };
+        let mut incoming = IncomingFilesystems { renumbering, ..IncomingFilesystems::default() };
 
         for member in list_containers(machine, &task.id)? {
+            // The source lists only the containers that are running.
             if task.identity.containers.contains_key(&member.number) {
-                let bundle = new
+                let bundle = incoming
                     .mount(machine, &member, &task.identity)
                     .map_err(|error| member.error_context(error))?;
-                new.open_trees(machine, task, &member, &bundle)?;
-                new.containers.push((member, bundle));
+                incoming.open_trees(machine, task, &member, &bundle)?;
+                incoming.containers.push((member, bundle));
             }
         }
 
         for volume in &task.volumes {
-            new.add_volume(target, task, volume)
+            incoming
+                .add_volume(target, task, volume)
                 .with_context(|| format!("failed to prepare volume {}", volume.name))?;
         }
-        Ok(new)
+        Ok(incoming)
     }
 
-    /// Takes over the file systems of a source on this kernel. No files follow.
+    /// Takes over the mounts and volume images of a source on this kernel, so that no files need to
+    /// be copied.
     pub(super) fn take_over(
         machine: &Machine,
         id: &InstanceId,
         mounts: &SourceMounts,
     ) -> Result<Self> {
-        let mut new = IncomingFilesystems::default();
+        let mut incoming = IncomingFilesystems::default();
 
         for member in list_containers(machine, id)? {
+            // The source lists only the containers that are running.
             let Some(dir) = mounts.containers.get(&member.number) else { continue };
             let bundle = machine.bundle(&member)?;
             machine.runtime.take_over_filesystems(&bundle, mounts.owner, dir)?;
-            new.permits.push(Handover::permit(dir));
+            // The permit is the file that this node locks to keep the source from taking the mounts
+            // back.
+            incoming.permits.push(Handover::permit(dir));
 
-            for own in bundle.filesystems() {
-                new.spare_files
-                    .0
-                    .lock()
-                    .insert((member.number, own.destination), SpareSource::CreatedIn(own.files));
+            for filesystem in bundle.filesystems() {
+                incoming.spare_files.0.lock().insert(
+                    (member.number, filesystem.destination),
+                    SpareSource::CreatedIn(filesystem.files),
+                );
             }
-            new.containers.push((member, bundle));
+            incoming.containers.push((member, bundle));
         }
 
         for (name, local) in volumes(machine, id)? {
@@ -179,9 +189,9 @@ impl IncomingFilesystems {
                 .with_context(|| format!("the source has no volume {name}"))?;
             let volume = IncomingVolume::take_over(local, image)
                 .with_context(|| format!("failed to link volume {name}"))?;
-            new.volumes.insert(name, volume);
+            incoming.volumes.insert(name, volume);
         }
-        Ok(new)
+        Ok(incoming)
     }
 
     /// Ends the transfer of the trees. Their checksums can be compared afterwards.
@@ -195,19 +205,21 @@ impl IncomingFilesystems {
     }
 
     /// Fails if the task has taken a lock since its source inspected it, and a copy of the file
-    /// would break it.
+    /// would break it. `pre_restore_locks` has the locks of each container of a pre-restore. With
+    /// CRIU, they are read from the dump.
     pub(super) fn check_late_locks(
         &self,
         machine: &Machine,
         identity: &FileIdentity,
-        mut described: BTreeMap<u32, Vec<HeldLock>>,
+        mut pre_restore_locks: BTreeMap<u32, Vec<HeldLock>>,
     ) -> Result<()> {
+        // Mounts that were taken over have the original files, not copies.
         if !self.permits.is_empty() {
             return Ok(());
         }
 
         for (member, _) in &self.containers {
-            let locks = match described.remove(&member.number) {
+            let locks = match pre_restore_locks.remove(&member.number) {
                 Some(locks) => locks,
                 None => DumpManifest::read(&dump_dir(machine, member))?.locks,
             };
@@ -218,6 +230,7 @@ impl IncomingFilesystems {
                 );
             }
 
+            // A task that locks a file may rely on its device and inode numbers.
             if !locks.is_empty() {
                 identity.admit_with(Some("a file"), self.renumbering)?;
             }
@@ -236,20 +249,27 @@ impl IncomingFilesystems {
         with_permits(&self.permits, || self.complete_locked_roots(machine, memory))
     }
 
+    /// Does the work of [`Self::complete_roots`] while the permits are locked.
     fn complete_locked_roots(
         &self,
         machine: &Machine,
         memory: &BTreeMap<u32, SealedStore>,
     ) -> Result<()> {
         for (member, bundle) in &self.containers {
+            // Large deleted files arrive with the memory, as if they were memfds.
             for memfd in memory.get(&member.number).into_iter().flat_map(|store| &store.memfds) {
                 let MemfdKind::Deleted { mount } = &memfd.origin.kind else { continue };
-                let own = bundle.filesystems().into_iter().find(|own| own.destination == *mount);
+                let filesystem = bundle
+                    .filesystems()
+                    .into_iter()
+                    .find(|filesystem| filesystem.destination == *mount);
                 memfd
-                    .link(&own.context("a deleted file is on no mount")?.files)
+                    .link(&filesystem.context("a deleted file is on no mount")?.files)
                     .context("failed to link a deleted file")?;
             }
 
+            // The layer is a sparse image, so files that are still in the page cache need disk
+            // space yet.
             let layer = bundle.writable_layer();
             ensure!(
                 !layer.has_failed()?
@@ -295,20 +315,22 @@ impl IncomingFilesystems {
             .insert(Archive::Blocks(name.to_owned()), ArchiveDestination::Blocks(replica));
     }
 
+    /// Mounts a container's root and tmpfs mounts, with the source's device numbers if possible.
+    /// Returns its bundle, which may have got private copies of image layers.
     fn mount(
         &mut self,
         machine: &Machine,
         member: &InstanceContainer,
-        task: &FileIdentity,
+        task_identity: &FileIdentity,
     ) -> Result<Bundle> {
-        let identity = &task.containers[&member.number];
+        let identity = &task_identity.containers[&member.number];
         let mut bundle = machine.bundle(member)?;
         let filesystems = bundle.filesystems();
         ensure!(
             filesystems.len() == identity.filesystems.len(),
             "the container has other tmpfs mounts on the source"
         );
-        match_layers(machine, &mut bundle, identity, &task.layer_inodes)?;
+        match_layers(machine, &mut bundle, identity, &task_identity.layer_inodes)?;
 
         let minors = if self.renumbering.is_some() {
             bundle.device_minors.clone()
@@ -317,6 +339,7 @@ impl IncomingFilesystems {
         };
         machine.runtime.mount_for_restore(&bundle, &minors)?;
 
+        // Another mount on this machine may have taken a number at the last moment.
         for (filesystem, wanted) in filesystems.iter().zip(identity.minors()) {
             if minor(stat(&filesystem.mount)?.st_dev) != wanted {
                 self.renumbering.get_or_insert(Renumbering::Taken { major: 0, minor: wanted });
@@ -325,6 +348,8 @@ impl IncomingFilesystems {
         Ok(bundle)
     }
 
+    /// Opens each of a container's file systems as the destination of its archive, and creates its
+    /// spare files.
     fn open_trees(
         &mut self,
         machine: &Machine,
@@ -348,6 +373,8 @@ impl IncomingFilesystems {
             if identity.keeps_inodes || filesystem.is_root() {
                 tree = tree.keeping_inodes()?;
             } else {
+                // This tmpfs numbers its files anew. The lowest numbers must stay free, for a later
+                // migration.
                 skip_reserved_inodes(&filesystem.files)?;
             }
             self.destinations.insert(archive, ArchiveDestination::Tree(tree));

@@ -36,29 +36,31 @@ const READ_AHEAD_MESSAGES: usize = 4;
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(3);
 const DEVICE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Restores a checkpoint and resumes the container. This node must own the task.
+/// Restores a checkpoint and resumes the container. This node must own the task. The task's exit is
+/// not reported until `registered` fires.
 pub(crate) async fn restore_checkpoint(
     target: &MigrationTarget,
     id: &InstanceId,
     (task, checkpoint): (&TaskAssignment, &CheckpointName),
     registered: oneshot::Receiver<()>,
 ) -> Result<()> {
-    let files = ensure_chain(&target.checkpoints, checkpoint).await?;
-    let file = blocking(move || CheckpointChain::open(&files)).await?;
-    let TaskDemand { needs, mut identity, .. } = check(&target.machine, &file)?;
+    let chain_paths = ensure_chain(&target.checkpoints, checkpoint).await?;
+    let chain = blocking(move || CheckpointChain::open(&chain_paths)).await?;
+    let TaskDemand { needs, mut identity, .. } = check(&target.machine, &chain)?;
+    // Whether files may get other numbers is up to the workload as it is now, not the checkpoint.
     let assignment = target.node.assignment();
     let workload = assignment.workloads.get(&id.task.workload);
     identity.allows_renumbering =
         workload.is_some_and(|workload| workload.spec.migration.allow_file_renumbering);
 
     prepare(&target.lifecycle, id, task, TcpRestoreMode::Close).await?;
-    let mut ready = PreparedRestore::new(target, id, task, registered).await?;
+    let mut prepared = PreparedRestore::new(target, id, task, registered).await?;
     // Sockets may be bound to the address of the checkpointed task.
-    ready.secondary_ip = Some(file.header().subject.ip).filter(|ip| *ip != task.ip);
+    prepared.secondary_ip = Some(chain.header().subject.ip).filter(|ip| *ip != task.ip);
 
     let ip = task.ip;
     let volumes = task.volumes.clone();
-    let previous_first_id = Some(file.header().first_id);
+    let previous_first_id = Some(chain.header().first_id);
     let incoming = IncomingTask {
         id: id.clone(),
         ip,
@@ -68,14 +70,16 @@ pub(crate) async fn restore_checkpoint(
         volumes,
         verify: None,
     };
-    let inbox = open_inbox(target, incoming, &file.header().subject.task).await?;
-    if let Err(error) = replay_and_restore((&target.machine, id), &mut ready, inbox, file).await {
-        ready.abort().await;
+    let inbox = open_inbox(target, incoming, &chain.header().subject.task).await?;
+    if let Err(error) = replay_and_restore((&target.machine, id), &mut prepared, inbox, chain).await
+    {
+        prepared.abort().await;
         return Err(error);
     }
 
     target.machine.failpoint("checkpoint-restored").await?;
-    ready.ensure_held().await?;
+    prepared.ensure_held().await?;
+    // There is no commit to wait for, so resume the container at once.
     loop {
         let Err(error) = try_release(target, id, task).await else { return Ok(()) };
         if exit_status(&target.machine, id).await.is_some() {
@@ -96,8 +100,8 @@ fn check(machine: &Machine, file: &CheckpointChain) -> Result<TaskDemand> {
     Ok(demand)
 }
 
-/// Creates the task's file systems. They get their former device numbers if it is the `original`
-/// task.
+/// Creates the task's file systems, and returns the inbox that fills them. They get their former
+/// device numbers only if this is the `original` task, of which the checkpoint was taken.
 async fn open_inbox(
     target: &MigrationTarget,
     task: IncomingTask,
@@ -105,14 +109,15 @@ async fn open_inbox(
 ) -> Result<Inbox> {
     let id = task.id.clone();
     let is_copy = id.task != *original;
-    let here = target.clone();
+    let thread_target = target.clone();
     let create = move |machine: &Machine| {
         let renumbering =
             if is_copy { Some(Renumbering::Copy) } else { await_devices(machine, &task.identity)? };
-        IncomingFilesystems::create(&here, &task, renumbering).map(|files| (task, files))
+        IncomingFilesystems::create(&thread_target, &task, renumbering).map(|files| (task, files))
     };
     let (task, files) = target.lifecycle.run_tracked(&id, create).await?;
 
+    // Warn only the original task: a copy always gets other numbers.
     if let Some(why) = task.identity.admit(files.renumbering)?
         && !is_copy
     {
@@ -135,32 +140,34 @@ fn await_devices(machine: &Machine, identity: &FileIdentity) -> Result<Option<Re
     }
 }
 
+/// Feeds the checkpoint's messages to `inbox`, and restores the processes, which stay frozen.
 async fn replay_and_restore(
     (machine, id): (&Machine, &InstanceId),
-    ready: &mut PreparedRestore,
+    prepared: &mut PreparedRestore,
     inbox: Inbox,
-    mut file: CheckpointChain,
+    mut chain: CheckpointChain,
 ) -> Result<()> {
-    let (to, messages) = mpsc::channel(READ_AHEAD_MESSAGES);
+    let (sender, messages) = mpsc::channel(READ_AHEAD_MESSAGES);
     let reading = spawn_blocking(move || {
-        let read =
-            file.replay(&mut |message| to.blocking_send(Ok(message)).context("restore canceled"));
+        let read = chain
+            .replay(&mut |message| sender.blocking_send(Ok(message)).context("restore canceled"));
         if let Err(error) = read {
             // If the receiver is gone, the restore has already failed with its own error.
-            let _ = to.blocking_send(Err(Status::data_loss(format!("{error:#}"))));
+            let _ = sender.blocking_send(Err(Status::data_loss(format!("{error:#}"))));
         }
     });
 
     // There is no source to respond to, so responses are discarded.
-    let (answer, _) = mpsc::channel(1);
+    let (responses, _) = mpsc::channel(1);
     let mut clock = Stopwatch::start(Side::Target);
     let mut received =
-        receive_all(inbox, ready, ReceiverStream::new(messages), &answer, &mut clock).await?;
+        receive_all(inbox, prepared, ReceiverStream::new(messages), &responses, &mut clock).await?;
 
-    // Counters that go back to an earlier value would look like a reset and a leap.
+    // Start the metrics from zero. Counters that went back to the checkpoint's values would look
+    // like a reset followed by a leap.
     received.metadata.totals.clear();
     reading.await.map_err(|_| anyhow!("worker thread panicked"))?;
     next_generation(machine, id)?;
 
-    ready.restore(received, &mut clock).await
+    prepared.restore(received, &mut clock).await
 }

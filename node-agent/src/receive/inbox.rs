@@ -110,7 +110,7 @@ impl Inbox {
     pub(crate) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
         if !self.open.contains_key(&chunk.archive) {
             // A new round of this archive must wait until the previous round is written.
-            if self.finishing.iter().any(|ending| ending.archive.to_string() == chunk.archive) {
+            if self.finishing.iter().any(|worker| worker.archive.to_string() == chunk.archive) {
                 self.drain().await?;
             }
 
@@ -121,21 +121,23 @@ impl Inbox {
             );
 
             let archive: Archive = chunk.archive.parse()?;
+            // The worker has the archive's destination for this round, and `drain` puts it back.
             let files = self.files.destinations.remove(&archive);
-            let begun = ArchiveWorker::spawn(self, archive, files);
-            self.open.insert(chunk.archive.clone(), begun);
+            let worker = ArchiveWorker::spawn(self, archive, files);
+            self.open.insert(chunk.archive.clone(), worker);
         }
 
-        let Some(unpacking) = self.open.get(&chunk.archive) else { return Ok(()) };
+        let Some(worker) = self.open.get(&chunk.archive) else { return Ok(()) };
         let part = ArchivePart::Data { coding: chunk.coding, data: chunk.data };
-        let fed = unpacking.feed(part, chunk.last).await;
-        if (chunk.last || !fed)
-            && let Some(unpacking) = self.open.remove(&chunk.archive)
+        let is_accepted = worker.feed(part, chunk.last).await;
+        if (chunk.last || !is_accepted)
+            && let Some(worker) = self.open.remove(&chunk.archive)
         {
-            self.finishing.push(unpacking);
+            self.finishing.push(worker);
         }
 
-        if fed { Ok(()) } else { self.drain().await.map(drop) }
+        // A worker refuses a chunk only if it has failed. Joining it returns the error.
+        if is_accepted { Ok(()) } else { self.drain().await.map(drop) }
     }
 
     /// Tells the source what this node already has of a volume.
@@ -214,7 +216,7 @@ impl Inbox {
     /// Starts syncing the files of the last pre-copy round to disk in the background, to shorten
     /// the sync after the task resumes.
     pub(crate) fn flush(&mut self) {
-        /// Less is synced about as quickly as nothing.
+        /// Below this, the final sync is about as quick without a head start.
         const BYTES_MIN: u64 = 64 << 10;
 
         let is_busy = self.flushing.as_ref().is_some_and(|flushing| !flushing.is_finished());
@@ -256,10 +258,12 @@ impl Inbox {
             self.bytes
         );
 
+        // Seal the memory. The task may have outgrown what the node admitted it with. Huge pages
+        // are accounted for separately.
         let mut files = std::mem::take(&mut self.files);
         let mut memory = BTreeMap::new();
-        if let Some(storing) = self.page_writer {
-            let stores = storing.finish().await?;
+        if let Some(page_writer) = self.page_writer {
+            let stores = page_writer.finish().await?;
             let stored_bytes: u64 = stores.values().map(PageStore::process_bytes).sum();
             let memory_bytes = stored_bytes.saturating_sub(self.incoming.needs.huge_bytes);
             if memory_bytes > self.incoming.needs.memory_bytes {
@@ -274,6 +278,7 @@ impl Inbox {
             }
         }
 
+        // Complete the files, and check that the task can run on them.
         files.finish_trees()?;
         files.check_late_locks(
             &self.target.machine,
@@ -283,9 +288,9 @@ impl Inbox {
 
         clock.lap("receive");
         // If checksums are required but were not sent, an empty list makes verification fail.
-        let required =
+        let empty_if_required =
             (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
-        if let Some(expected) = self.checksums.or(required) {
+        if let Some(expected) = self.checksums.or(empty_if_required) {
             let verify = move |machine: &Machine, id: &_| {
                 contents::verify(machine, id, &files.destinations, &expected).map(|()| files)
             };
@@ -293,6 +298,7 @@ impl Inbox {
             clock.lap("checksums");
         }
 
+        // Mounting changes the file systems, so it follows the verification.
         files.complete_roots(&self.target.machine, &memory)?;
         if !self.incoming.volumes.is_empty() {
             let complete = move |machine: &Machine| files.complete_volumes(machine).map(|()| files);

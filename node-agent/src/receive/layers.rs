@@ -14,7 +14,9 @@ use dray_volume::LayerDisk;
 
 use crate::machine::{Machine, private_dir};
 
-/// Replaces the layers of a prepared container that differ from the source's.
+/// Replaces the layers of a prepared container whose inode numbers differ from the source's. The
+/// source identifies each layer by a checksum of those numbers, and `inode_lists` has the numbers
+/// for the checksums that this node didn't know.
 pub(super) fn match_layers(
     machine: &Machine,
     bundle: &mut Bundle,
@@ -23,24 +25,25 @@ pub(super) fn match_layers(
 ) -> Result<()> {
     ensure!(bundle.layers.len() == source.layers.len(), "the image has other layers on the source");
 
-    for (index, wanted) in source.layers.iter().enumerate() {
-        if inode_checksum(&bundle.layers[index])? == *wanted {
+    for (index, source_checksum) in source.layers.iter().enumerate() {
+        if inode_checksum(&bundle.layers[index])? == *source_checksum {
             continue;
         }
 
         let inodes = inode_lists
-            .get(wanted)
+            .get(source_checksum)
             .context("the image's files have other inode numbers on this node")?;
         replace_layer(machine, bundle, index, inodes)
             .context("failed to give the image the source's inode numbers")?;
         ensure!(
-            inode_checksum(&bundle.layers[index])? == *wanted,
+            inode_checksum(&bundle.layers[index])? == *source_checksum,
             "the image has other files on the source"
         );
     }
     Ok(())
 }
 
+/// Replaces the container's layer at `index` with a private copy whose files have these `inodes`.
 fn replace_layer(
     machine: &Machine,
     bundle: &mut Bundle,

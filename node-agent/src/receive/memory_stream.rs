@@ -79,12 +79,13 @@ async fn wait_for_store(target: &MigrationTarget, id: &InstanceId) -> Result<Sto
     })
 }
 
+/// Passes the stream's pages to the page store, and acknowledges each round once they are stored.
 async fn receive_pages(
     mut requests: Streaming<MigrateRequest>,
     commands: &StoreSender,
     responses: &ResponseSender<MigrateResponse>,
 ) -> Result<()> {
-    let over = || anyhow!("this node no longer accepts memory pages for the migration");
+    let store_closed = || anyhow!("this node no longer accepts memory pages for the migration");
     // The source closes the connection after the last round.
     while let Some(request) =
         requests.message().await.context("lost connection to the migration source")?
@@ -92,12 +93,13 @@ async fn receive_pages(
         match request.message {
             Some(Message::Pages(pages)) => {
                 let pages = tokio::task::block_in_place(|| decode(pages))?;
-                commands.send(StoreCommand::Decoded(pages)).await.map_err(|_| over())?;
+                commands.send(StoreCommand::Decoded(pages)).await.map_err(|_| store_closed())?;
             }
             Some(Message::Round(round)) => {
-                let (done, settled) = oneshot::channel();
-                commands.send(StoreCommand::Barrier(done)).await.map_err(|_| over())?;
-                settled.await.map_err(|_| over())?;
+                let (done, all_stored) = oneshot::channel();
+                commands.send(StoreCommand::Barrier(done)).await.map_err(|_| store_closed())?;
+                all_stored.await.map_err(|_| store_closed())?;
+                // Only the main connection reports a position and the state of a pre-restore.
                 let stored =
                     MigrateStored { round: round.number, position: 0, pre_restore_failure: None };
                 respond(responses, migrate_response::Message::Stored(stored)).await;

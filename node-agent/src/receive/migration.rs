@@ -135,12 +135,13 @@ fn check_compatibility(
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
     ensure!(unmet.is_empty(), "task cannot be migrated to this node: {}", unmet.join("; "));
 
-    let there = demand.needs.first_id;
-    let here = target.machine.config.first_id;
+    // `first_id` determines the task's host UIDs and GIDs, which a migration keeps.
+    let source_first_id = demand.needs.first_id;
+    let target_first_id = target.machine.config.first_id;
     ensure!(
-        there == here,
-        "task cannot be migrated to this node: `first_id` is {here} on the target and {there} on \
-         the source; restart the task instead"
+        source_first_id == target_first_id,
+        "task cannot be migrated to this node: `first_id` is {target_first_id} on the target and \
+         {source_first_id} on the source; restart the task instead"
     );
 
     Ok(demand)
@@ -172,62 +173,73 @@ async fn run_migration(
     responses: &ResponseSender<MigrateResponse>,
 ) -> Result<Vec<MigrationStep>> {
     let (registered_tx, registered_rx) = oneshot::channel();
-    let mut ready =
+    let mut prepared =
         PreparedRestore::new(target, &incoming.id, &incoming.migration.task, registered_rx).await?;
 
     // The node's event loop already knows the incoming task, so its exit can be reported from now
     // on.
     let _ = registered_tx.send(());
-    let done = tokio::select! {
+    let result = tokio::select! {
         // On cancellation, any partial work is removed along with the instance.
-        done = receive_and_restore(target, incoming, &mut ready, task, requests, responses) => done,
+        result = receive_and_restore(target, incoming, &mut prepared, task, requests, responses) =>
+            result,
         () = incoming.cancel.cancelled() => Err(anyhow!("migration canceled")),
     };
-    if done.is_err() {
-        ready.abort().await;
+    if result.is_err() {
+        prepared.abort().await;
     }
 
-    done
+    result
 }
 
+/// Receives the task's state and restores it, up to the point where the migration can commit.
+/// Returns the timings of the steps.
 async fn receive_and_restore(
     target: &MigrationTarget,
     incoming: &IncomingMigration,
-    ready: &mut PreparedRestore,
+    prepared: &mut PreparedRestore,
     task: IncomingTask,
     requests: Requests,
     responses: &ResponseSender<MigrateResponse>,
 ) -> Result<Vec<MigrationStep>> {
-    // The source waits for an answer before it freezes the task.
+    // Creating the file systems adds nothing to the freeze, because the source waits for an answer
+    // before it freezes the task.
     let cancel = incoming.cancel.clone();
-    let here = target.clone();
+    let thread_target = target.clone();
     let create = move |_: &Machine| {
         ensure!(!cancel.is_cancelled(), "migration canceled");
-        create_filesystems(&here, &task).map(|files| (task, files))
+        create_filesystems(&thread_target, &task).map(|files| (task, files))
     };
     let (task, files) = target.lifecycle.run_tracked(&incoming.id, create).await?;
     let mut inbox = Inbox::new(target, task, files);
     inbox.pre_restore.allow(incoming.migration.clone(), requests.pages);
 
     let mut clock = Stopwatch::start(Side::Target);
-    let mut received = receive_all(inbox, ready, requests.messages, responses, &mut clock).await?;
+    let mut received =
+        receive_all(inbox, prepared, requests.messages, responses, &mut clock).await?;
     respond(responses, migrate_response::Message::Received(true)).await;
     target.machine.failpoint("target-received").await?;
     warm_up_after_commit(target, &incoming.migration, std::mem::take(&mut received.page_cache));
-    ready.restore(received, &mut clock).await?;
+    prepared.restore(received, &mut clock).await?;
     target.machine.failpoint("target-restored").await?;
 
+    // The source must stop answering for a floating IP before the commit. `ensure_held` returns how
+    // much of the restore was spent on verification.
     let take_over = crate::network::floating_ips::take_over(&target.machine, &incoming.migration);
-    clock.split("verify", tokio::try_join!(ready.ensure_held(), take_over)?.0);
+    clock.split("verify", tokio::try_join!(prepared.ensure_held(), take_over)?.0);
     Ok(clock.steps)
 }
 
+/// Takes over the source's mounts if it offers them, and otherwise creates empty file systems.
+/// Fails if the task can't accept the device or inode numbers that it would get.
 fn create_filesystems(
     target: &MigrationTarget,
     task: &IncomingTask,
 ) -> Result<IncomingFilesystems> {
     let machine = &target.machine;
     if let Some(mounts) = mounts_to_take(machine, &task.identity)? {
+        // Taking a volume over replaces this node's copy. That is fine for a base, but a failover
+        // relies on a replica.
         let copies = &target.node.assignment().volumes;
         ensure!(
             task.volumes.iter().all(|volume| copies.get(&volume.dir) == Some(&VolumeAction::Base)),

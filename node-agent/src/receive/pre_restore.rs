@@ -157,8 +157,10 @@ impl PreRestore {
             .map_err(|error| anyhow!("pre-restore failed: {error:#}; try `--engine criu`"))
     }
 
+    /// Starts the thread that builds the task's copy from the source's `first` update.
     fn begin(&mut self, first: Update) -> Result<()> {
         let (migration, pages) = self.migration.take().context("unexpected pre-restore")?;
+        // The source isn't trusted to have chosen an engine that is allowed and supports the task.
         let template = &migration.task.template;
         let shares_processes = template.share_process_namespace && template.containers.len() > 1;
         ensure!(
@@ -181,7 +183,8 @@ impl PreRestore {
 
         let (commands, inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = self.target.lifecycle.workers.spawn(&self.id, move || {
-            // An incomplete copy dies with its thread, which therefore can't be one of a pool.
+            // An incomplete copy is killed when the thread that traces it exits, so that thread
+            // can't belong to a pool.
             on_own_thread(|| builder.run(&first, inbox, pages))?
         });
         self.phase = Phase::Building { commands, work, _cancel: cancel.drop_guard() };
@@ -257,6 +260,8 @@ impl Container {
 }
 
 impl Builder {
+    /// Builds the copy by applying `commands` until one completes it. Returns the buffer that holds
+    /// the copy's outgoing packets until it resumes.
     fn run(
         self,
         first: &Update,
@@ -266,6 +271,8 @@ impl Builder {
         let _context = self.runtime.enter();
         let Self { machine, containers, .. } = &self;
 
+        // Record the paths that the copy mounts or maps. Files that arrive later must not change
+        // them, because overlayfs has them cached.
         let mut pinned = BTreeMap::new();
         for (&number, Container { bundle, .. }) in containers {
             let mut paths = PinnedPaths::new(machine, bundle, self.permits.is_empty());
@@ -281,9 +288,11 @@ impl Builder {
         let outgoing = self.runtime.block_on(self.connect())?;
         machine.failpoint_blocking("target-building")?;
 
+        // How much may still be written before the node's free memory is checked again.
         let mut room_bytes = 0;
         while let Some(command) = commands.blocking_recv() {
             match command {
+                // This update only announces pages, which arrive on their own connection.
                 Command::Update(Update::Pages) => {
                     self.write_series(&mut stream, &mut copy, &mut room_bytes)?
                 }
@@ -341,6 +350,8 @@ impl Builder {
         Ok(self.machine.network()?.buffer_outgoing(&id.to_string()).await?)
     }
 
+    /// Gives the copy its volumes and the frozen task's `state`, and hands each container to its
+    /// shim.
     fn complete(&self, copy: Target, mut state: TaskState) -> Result<()> {
         let Self { machine, containers, permits, .. } = self;
         let inits = copy.inits();
@@ -351,6 +362,8 @@ impl Builder {
                 .context("failed to mount the volumes")?;
         }
 
+        // On mounts that were taken over, the original still holds its file locks. The shim takes
+        // them after the commit.
         let shares_files = !permits.is_empty();
         let mut deferred_locks = if shares_files { state.take_locks() } else { BTreeMap::new() };
         with_permits(permits, || Ok(copy.complete(&state)?))?;

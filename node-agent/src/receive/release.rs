@@ -52,6 +52,7 @@ pub(crate) async fn release(target: &MigrationTarget, id: &InstanceId) -> Instan
     match released.await {
         Ok(frozen_us) => {
             let step = step(Side::Target, "resume", started_us, started.elapsed());
+            // The freeze time is reported as zero if its start is unknown, as in a retry.
             let freeze_us = frozen_us
                 .map_or(0, |frozen_us| (started_us + step.took_us).saturating_sub(frozen_us));
             tokio::join!(sync_files(&target.machine, id), remove_dump(&target.machine, id));
@@ -94,6 +95,8 @@ pub(super) async fn try_release(
     task: &TaskAssignment,
 ) -> Result<Option<u64>> {
     let lease = lifecycle::lease(&target.lifecycle, task).await?;
+    // Only the first attempt has the buffers, and only if the agent hasn't restarted since the
+    // restore.
     let packets = target.lifecycle.packets.take(id);
     let frozen_us = packets.as_ref().map(|packets| packets.frozen_us);
     let resume = resume_containers(target, id, lease);
@@ -130,6 +133,8 @@ async fn resume_containers(
     target.machine.blocking_for(id, move |machine, id| thaw_containers(machine, id, lease)).await
 }
 
+/// Gives a task's restored containers their lease, their regular limits and their file locks, and
+/// lets them run.
 fn thaw_containers(machine: &Machine, id: &InstanceId, lease: Option<u64>) -> Result<()> {
     restore_io_limits(machine, id);
     let members = active_containers(machine, id)?;
@@ -143,17 +148,19 @@ fn thaw_containers(machine: &Machine, id: &InstanceId, lease: Option<u64>) -> Re
     let mut released = Vec::new();
     for member in members.iter().rev() {
         let (container, _) = live(machine, member)?;
+        // Setting the lease returns the shim's state. The reply to the hook releases a sidecar.
         if container.lease(lease)?.held == Some(RestoreHook::PostRestore) && !member.is_main() {
             container.reply_to_hook(RestoreHook::PostRestore, true)?;
         }
         released.push(container);
     }
 
+    // `run` releases the main container, which comes first here, and waits for each one to run.
     for container in released.iter().rev() {
         run(container)?;
     }
 
-    // CRIU has unmapped its code by now.
+    // The memory limit goes last, because CRIU's code was charged to the containers until now.
     restore_limits(machine, id);
     Ok(())
 }
@@ -253,8 +260,9 @@ fn run(container: &Container) -> Result<()> {
     let mut events = container.events()?;
     let deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        match events.next_within(left)?.context("the container's shim exited")? {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        match events.next_within(time_left)?.context("the container's shim exited")? {
+            // The shim sends its current state first on every connection.
             ShimEvent::State { state } => match state.phase {
                 ContainerPhase::Running => return Ok(()),
                 ContainerPhase::Exited => bail!("the container has exited"),

@@ -41,7 +41,7 @@ impl fmt::Display for UnmetRequirement {
 }
 
 /// Parses a task's requirements as serialized by the migration's source node. Returns them along
-/// with those that this node doesn't meet.
+/// with those that this node doesn't meet. `copies` lists this node's copies of volumes.
 pub(crate) fn check_requirements(
     machine: &Machine,
     copies: &BTreeMap<VolumeDir, VolumeAction>,
@@ -52,6 +52,7 @@ pub(crate) fn check_requirements(
     let TaskDemand { ref needs, written_bytes, .. } = demand;
     let mut offer =
         TargetCapacity::measure(needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
+    // The reserve is off limits, but blocks that this node already has need no new space.
     offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes)
         + stored_volume_bytes(machine, copies, &demand);
     offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
@@ -59,10 +60,10 @@ pub(crate) fn check_requirements(
     let mut unmet = needs.unmet(&offer);
     unmet.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
     let allowed_bytes = machine.limits.container_files_bytes;
-    // ext4 lets the metadata of a full layer exceed the limit slightly.
-    let files = (written_bytes - written_bytes / 32 > allowed_bytes)
+    // ext4 lets the metadata of a full layer exceed the limit slightly, so 1/32 is tolerated.
+    let oversized_layer = (written_bytes - written_bytes / 32 > allowed_bytes)
         .then_some(UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes });
-    Ok((demand, unmet.into_iter().map(UnmetRequirement::Blocker).chain(files).collect()))
+    Ok((demand, unmet.into_iter().map(UnmetRequirement::Blocker).chain(oversized_layer).collect()))
 }
 
 /// Returns how much of a task's volumes this node has in replicas and bases.

@@ -148,6 +148,7 @@ impl PreparedRestore {
         mut received: ReceivedTask,
         clock: &mut Stopwatch,
     ) -> Result<()> {
+        // Usually the stream's messages have done this already.
         self.on_source_frozen().await?;
         self.register_sidecars(&received.metadata)?;
 
@@ -166,13 +167,14 @@ impl PreparedRestore {
         self.continue_totals(received.metadata.totals);
         if let Some(health) = received.metadata.health {
             save_health(&target.machine, id, &health);
-            let all = if self.sidecars.is_empty() {
+            let status = if self.sidecars.is_empty() {
                 health.status
             } else {
                 task_health(&target.machine, id)
             };
-            target.node.send_event(id, InstanceEvent::HealthChanged(all)).await;
+            target.node.send_event(id, InstanceEvent::HealthChanged(status)).await;
         }
+        // The packets stay buffered until the task is resumed.
         let incoming = self.incoming.take().context("the task was already restored")?;
         let packets = PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us };
         self.target.lifecycle.packets.put(&self.id, packets);
@@ -204,6 +206,8 @@ impl PreparedRestore {
         Ok((pid, outgoing))
     }
 
+    /// Has CRIU restore all containers, up to its last hook. Returns the PID of the task's init,
+    /// and the buffer of the packets that the task sends.
     async fn restore_with_criu(
         &mut self,
         received: &mut ReceivedTask,
@@ -216,10 +220,14 @@ impl PreparedRestore {
             target.node.send_event(id, InstanceEvent::Filling).await;
         }
 
+        // Keeps the reserved device numbers from going to the mounts that CRIU creates.
         let _setup = target.machine.runtime.device_numbers().guard_setup();
+        // The main container, number 0, goes first, because the sidecars join its namespaces.
         start_restore(&self.container, received.memory.remove(&0)).await?;
         fetch(target, id);
 
+        // CRIU stops once it has created the namespaces, so that the agent can connect the network.
+        // If a step fails here, CRIU has probably died, and the shim's reason is the better one.
         let pid = wait_for_hook(&mut self.events, RestoreHook::SetupNamespaces).await?;
         target.machine.failpoint("target-joining").await?;
         let init = match init_of(&self.container).await {
@@ -228,7 +236,7 @@ impl PreparedRestore {
         };
         clock.lap("restore namespaces");
 
-        let joined = connect_namespace(
+        let connected = connect_namespace(
             &target.machine,
             id,
             (self.ip, self.floating_ip, self.secondary_ip),
@@ -238,7 +246,7 @@ impl PreparedRestore {
 
         clock.lap("connect");
         let continued = async {
-            let outgoing = joined?;
+            let outgoing = connected?;
             continue_hook(&self.container, RestoreHook::SetupNamespaces).await.map(|()| outgoing)
         };
         let outgoing = match continued.await {
@@ -246,6 +254,7 @@ impl PreparedRestore {
             Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
         };
 
+        // In a shared PID namespace, `await_processes` restores the sidecars one at a time instead.
         if !self.share_processes {
             for Sidecar { member, container, .. } in &self.sidecars {
                 start_restore(container, received.memory.remove(&member.number)).await?;
@@ -257,6 +266,7 @@ impl PreparedRestore {
         self.await_processes(std::mem::take(&mut received.memory)).await?;
         target.machine.failpoint("target-restoring").await?;
 
+        // All sockets exist now, so the task's connections to itself can't be reset.
         let namespace = netns_of(&init)?;
         let unblocked = blocking(move || Ok(loopback::unblock(namespace)?)).await;
         unblocked.context("failed to unblock the container's loopback interface")?;
@@ -293,7 +303,7 @@ impl PreparedRestore {
                 member.record_finished(machine, finished)?;
                 // Release the waiting CRIU. An init container has neither a shim nor a CRIU process
                 // on the target.
-                let _none = live(machine, &member).map(|(container, _)| container.release());
+                let _released = live(machine, &member).map(|(container, _)| container.release());
                 continue;
             }
 

@@ -84,15 +84,17 @@ impl PageWriter {
         spare_files: SpareFiles,
     ) -> Result<PageWriter> {
         let needs_bytes = needs.memory_bytes.saturating_add(needs.huge_bytes);
-        let with_deleted_bytes = needs_bytes.saturating_add(needs.disk_bytes);
-        let share = target.budget.reserve(needs_bytes)?;
+        // Large deleted files arrive as pages too, but are declared as disk space.
+        let declared_bytes = needs_bytes.saturating_add(needs.disk_bytes);
+        let reservation = target.budget.reserve(needs_bytes)?;
         let members = list_containers(&target.machine, id)?;
-        let containers = members.len() as u64;
+        let container_count = members.len() as u64;
 
-        // The memory usage per container is unknown, so split the reservation only if it is too
-        // small for the whole task.
-        let divided_bytes = share.bytes / containers / PAGE_BYTES * PAGE_BYTES;
-        let store_bytes = if share.bytes >= needs_bytes { share.bytes } else { divided_bytes };
+        // Each container's store may keep `store_bytes` in RAM. The usage per container is unknown,
+        // so the reservation is split only if it is too small for the whole task.
+        let divided_bytes = reservation.bytes / container_count / PAGE_BYTES * PAGE_BYTES;
+        let store_bytes =
+            if reservation.bytes >= needs_bytes { reservation.bytes } else { divided_bytes };
         let mut memory = TaskStores {
             stores: BTreeMap::new(),
             machine: target.machine.clone(),
@@ -101,8 +103,8 @@ impl PageWriter {
             store_bytes,
         };
 
-        // The main container always gets a pager, which reports when the task has all of its
-        // memory.
+        // Create the main container's store even if no page arrives for it. It then gets a pager,
+        // which reports when the task has all of its memory.
         memory.store(0)?;
         let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = spawn_blocking(move || {
@@ -110,14 +112,14 @@ impl PageWriter {
                 inbox.blocking_recv().filter(|command| !matches!(command, StoreCommand::Stop))
             {
                 apply(&mut memory, command)?;
-                check_size_limit(memory.stores.values(), with_deleted_bytes)?;
+                check_size_limit(memory.stores.values(), declared_bytes)?;
             }
             Ok(memory.stores)
         });
 
         target.stores.send_modify(|stores| drop(stores.insert(id.clone(), commands.clone())));
-        let arriving = StoreRegistration { stores: target.stores.clone(), id: id.clone() };
-        Ok(PageWriter { commands, work, _reservation: share, _registration: arriving })
+        let registration = StoreRegistration { stores: target.stores.clone(), id: id.clone() };
+        Ok(PageWriter { commands, work, _reservation: reservation, _registration: registration })
     }
 
     /// Queues a command for the thread that stores memory pages. Returns `false` if the thread has

@@ -53,7 +53,7 @@ pub(crate) async fn respond(
 /// restore expects it.
 pub(crate) async fn receive_all(
     mut inbox: Inbox,
-    ready: &mut PreparedRestore,
+    prepared: &mut PreparedRestore,
     mut requests: impl Stream<Item = Result<MigrateRequest, Status>> + Unpin,
     responses: &ResponseSender<MigrateResponse>,
     clock: &mut Stopwatch,
@@ -78,8 +78,10 @@ pub(crate) async fn receive_all(
                 inbox.pre_restore.chunk(chunk).await?
             }
             Some(Message::Chunk(chunk)) => {
+                // The source sends the metadata and `Carried` only after it has frozen the task,
+                // and either may come first.
                 if chunk.archive == METADATA_ARCHIVE {
-                    ready.on_source_frozen().await?;
+                    prepared.on_source_frozen().await?;
                 }
                 inbox.chunk(chunk).await?;
             }
@@ -89,14 +91,15 @@ pub(crate) async fn receive_all(
                 inbox.memory(StoreCommand::Forget(forget.process)).await?
             }
             Some(Message::Carried(carried)) => {
-                ready.on_source_frozen().await?;
+                prepared.on_source_frozen().await?;
                 inbox.memory(StoreCommand::Carried(carried)).await?;
             }
             Some(Message::Missing(missing)) => inbox.memory(StoreCommand::Missing(missing)).await?,
             Some(Message::Memfd(memfd)) => inbox.memory(StoreCommand::Memfd(memfd)).await?,
             Some(Message::Volume(volume)) => inbox.send_baseline(volume, responses.clone()).await?,
+            // A pre-copy round has ended, so the task still runs.
             Some(Message::Round(round)) => {
-                ready.on_precopy_round();
+                prepared.on_precopy_round();
                 inbox.is_precopy = true;
                 let position = inbox.drain().await?;
                 inbox.flush();
@@ -107,12 +110,14 @@ pub(crate) async fn receive_all(
 
                 between_rounds = true;
             }
+            // The source is about to freeze the task. `Ready` carries this node's time, from which
+            // the source learns how far the clocks are apart.
             Some(Message::Freezing(_)) => {
                 inbox.is_precopy = false;
                 if !inbox.pre_restore.is_used() {
-                    ready.start_criu().await?;
+                    prepared.start_criu().await?;
                 }
-                ready.prepare_for_freeze().await;
+                prepared.prepare_for_freeze().await;
                 respond(responses, migrate_response::Message::Ready(unix_us())).await;
             }
             Some(Message::End(end)) => return inbox.finish(end.bytes, clock).await,

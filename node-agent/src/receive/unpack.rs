@@ -77,7 +77,8 @@ impl ArchiveDestination {
 }
 
 /// Unpacks one pre-copy round of an archive (a file tree, volume or metadata of an incoming task).
-/// `files` is the previous round's destination, or `None` in the first round.
+/// `files` is the previous round's destination, or `None` in the first round. `is_precopy` says
+/// that the task still runs.
 pub(crate) fn unpack_round(
     machine: &Machine,
     incoming: &IncomingTask,
@@ -87,11 +88,12 @@ pub(crate) fn unpack_round(
     is_precopy: bool,
 ) -> Result<UnpackedArchive> {
     let (sidecar, archive) = archive.split();
-    let id = list_containers(machine, &incoming.id)?
+    let member = list_containers(machine, &incoming.id)?
         .into_iter()
         .find(|member| member.secondary_name() == sidecar);
-    let id = &id.context("received files for a container that the task doesn't have")?;
+    let member = &member.context("received files for a container that the task doesn't have")?;
 
+    // Three archives are JSON documents, which are returned instead of written.
     if *archive == Archive::Metadata {
         let mut json = Vec::new();
         reader.take(METADATA_BYTES_MAX).read_to_end(&mut json)?;
@@ -101,6 +103,7 @@ pub(crate) fn unpack_round(
     }
 
     if *archive == Archive::Checksums {
+        // `verify` is `None` for a checkpoint, which may or may not have checksums.
         let is_wanted = incoming.verify.is_none_or(|verify| verify == Verification::Contents);
         ensure!(is_wanted, "the source sent checksums that were not requested");
         let list = serde_json::from_reader(BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)))
@@ -118,14 +121,15 @@ pub(crate) fn unpack_round(
     let mut files = match files {
         Some(files) => files,
         None => {
-            let dir = empty_dir(machine, id, archive)?;
-            ArchiveDestination::Tree(open_tree(machine, incoming, id, archive, &dir)?)
+            let dir = empty_dir(machine, member, archive)?;
+            ArchiveDestination::Tree(open_tree(machine, incoming, member, archive, &dir)?)
         }
     };
 
+    // Reading fails once the disk is down to its reserve.
     let mut reader = machine.limits.reserve.guard(reader);
     files.apply(&mut reader, is_precopy)?;
-    adapt_files(machine, incoming, id, archive)?;
+    adapt_files(machine, incoming, member, archive)?;
 
     Ok(UnpackedArchive::Files(files))
 }
@@ -139,21 +143,28 @@ fn adapt_files(
 ) -> Result<()> {
     match archive {
         Archive::Checkpoint => {
-            let ids = machine.root_id(incoming.ip)?;
+            let first_id = machine.root_id(incoming.ip)?;
             // This must come first, because it checks that the directory contains only regular
             // files.
-            restrict_access(&dump_dir(machine, id), ids)?;
-            remap_host_ids(&dump_dir(machine, id), ids)?;
+            restrict_access(&dump_dir(machine, id), first_id)?;
+            remap_host_ids(&dump_dir(machine, id), first_id)?;
         }
+        // A tmpfs has host IDs as owners, and a checkpoint may come from a task with another range.
         Archive::Tmpfs(path) => {
-            let ids = machine.root_id(incoming.ip)?;
-            if let Some(had) = incoming.previous_first_id.filter(|had| *had != ids) {
+            let first_id = machine.root_id(incoming.ip)?;
+            if let Some(previous) =
+                incoming.previous_first_id.filter(|previous| *previous != first_id)
+            {
                 let tmpfs = machine
                     .bundle(id)?
                     .filesystems()
                     .into_iter()
-                    .find(|own| own.destination == *path);
-                shift_owners(&tmpfs.context("the container has no such tmpfs")?.files, had, ids)?;
+                    .find(|filesystem| filesystem.destination == *path);
+                shift_owners(
+                    &tmpfs.context("the container has no such tmpfs")?.files,
+                    previous,
+                    first_id,
+                )?;
             }
         }
         Archive::Log => ensure_regular_files(&log_dir(machine, id))?,
@@ -188,21 +199,24 @@ fn allowed(
     id: &InstanceContainer,
     archive: &Archive,
 ) -> Result<TreePolicy> {
-    let on_source = (
+    // Each range of owners is a first ID and a count.
+    let source_host_ids = (
         incoming.previous_first_id.map_or_else(|| machine.root_id(incoming.ip), Ok)?,
         IDS_PER_CONTAINER,
     );
 
     let (purpose, owners) = match archive {
+        // A writable layer has the IDs that the container sees, and a tmpfs has the host's.
         Archive::Files => {
             let map = machine.bundle(id)?.idmap.context("the container has no user namespace")?;
             let mapped = map.extents().into_iter().map(|[first, _, count]| (first, count));
             (TreePurpose::Layer, mapped.chain([(0, IDS_PER_CONTAINER)]).collect())
         }
-        Archive::Tmpfs(_) => (TreePurpose::Data, vec![on_source]),
+        Archive::Tmpfs(_) => (TreePurpose::Data, vec![source_host_ids]),
         // A volume outlives images and may hold files owned by any of their users. Its mount maps
         // all IDs.
         Archive::Blocks(_) => (TreePurpose::Data, vec![(0, u32::MAX)]),
+        // Everything else belongs to root.
         Archive::Metadata
         | Archive::Checksums
         | Archive::PageCache

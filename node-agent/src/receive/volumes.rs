@@ -29,7 +29,8 @@ pub(super) struct IncomingVolume {
 }
 
 impl IncomingVolume {
-    /// Attaches this node's copy to the loop device `minor`, if that is free.
+    /// Opens this node's copy of a volume, and attaches it to the loop device `minor`, if that is
+    /// free. Also returns the copy, to which the incoming blocks are written.
     pub(super) fn open(
         target: &MigrationTarget,
         task: &IncomingTask,
@@ -37,12 +38,13 @@ impl IncomingVolume {
         minor: u32,
     ) -> Result<(Self, LocalReplica)> {
         let local = local_volume(&target.machine, &volume.dir);
-        let (mut replica, is_replica) = if task.is_from_checkpoint() {
+        let (mut replica, is_failover_replica) = if task.is_from_checkpoint() {
             (local.open_replica(&target.machine, volume.size_bytes)?, false)
         } else {
             open_for_migration(target, &local, volume)?
         };
-        if !is_replica {
+        // No failover relies on this copy, so it can be overwritten without an undo log.
+        if !is_failover_replica {
             replica.forget_snapshot()?;
         }
 
@@ -52,7 +54,9 @@ impl IncomingVolume {
         }
 
         let device = attach_volume(replica.path(), minor)?;
-        let sender = if is_replica {
+        // The roles swap: the source's copy becomes the replica, so writes here must be tracked
+        // from the start.
+        let sender = if is_failover_replica {
             Some(local.reporting_gaps(
                 replica.prepare_sender(&device, &local.mount_point())?,
                 &target.node,

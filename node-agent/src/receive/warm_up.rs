@@ -14,7 +14,8 @@ use crate::transfer::PageCache;
 /// Leaves the disk and the CPUs to the requests that have waited through the freeze.
 const START_DELAY: Duration = Duration::from_millis(50);
 
-/// Works in the background, and does nothing if the migration is aborted.
+/// Waits in the background for the migration's commit, and then reads the files that `cache` lists
+/// into the page cache. Does nothing if the migration is aborted.
 pub(super) fn warm_up_after_commit(
     target: &MigrationTarget,
     migration: &MigrationAssignment,
@@ -30,6 +31,7 @@ pub(super) fn warm_up_after_commit(
 
     tokio::spawn(async move {
         let mut assignment = target.node.watch_assignment();
+        // The commit assigns the task to this node, and an abort removes the migration.
         while target.node.task(&id).is_err()
             && assignment.borrow().migrations.contains_key(&migration)
         {
@@ -51,6 +53,7 @@ pub(super) fn warm_up_after_commit(
     });
 }
 
+/// Reads the files that `cache` lists, up to the task's memory limit or the node's free memory.
 fn warm_up(target: &MigrationTarget, task: &TaskAssignment, cache: &PageCache) -> Result<()> {
     let id = &task.instance();
     let freezer = target.machine.freezer(id)?;
@@ -64,13 +67,14 @@ fn warm_up(target: &MigrationTarget, task: &TaskAssignment, cache: &PageCache) -
     let mut read_bytes = 0;
     let mut may_read = |bytes| {
         read_bytes += bytes;
-        // The instance's removal waits for this thread.
+        // Stop once the task has left or exited, because its removal waits for this thread.
         read_bytes <= limit_bytes
             && target.node.task(id).is_ok()
             && freezer.pids().is_ok_and(|pids| !pids.is_empty())
     };
 
     for (name, volume) in volumes(&target.machine, id)? {
+        // Skip a volume in which the task would notice its files being opened.
         if let Some(files) = cache.get(&name)
             && !notices_opens(&freezer.pids()?, &volume.mount_point())
         {

@@ -63,22 +63,27 @@ impl PageAccounting {
     /// the migration's target discard pages that no longer exist.
     pub(super) fn record_scan(&mut self, scan: &[ScannedProcess<'_>]) -> Vec<Invalidation> {
         let mut invalidations = Vec::new();
-        let is_there =
-            |process: &u32| scan.iter().any(|seen| seen.process == *process && !seen.fresh);
+        // A process that has exited, or has been replaced under the same number, is forgotten.
+        let is_same_process = |process: &u32| {
+            scan.iter().any(|scanned| scanned.process == *process && !scanned.fresh)
+        };
         let gone: Vec<u32> =
-            self.processes.keys().copied().filter(|process| !is_there(process)).collect();
+            self.processes.keys().copied().filter(|process| !is_same_process(process)).collect();
         for process in gone {
             self.processes.remove(&process);
             invalidations.push(Invalidation::Forget(process));
         }
 
-        for seen in scan {
-            let entry = self.processes.entry(seen.process).or_default();
-            entry.pid = seen.pid;
-            entry.carried = seen.carried.clone();
-            entry.present_bytes = seen.present.bytes();
-            entry.pending = entry.pending.union(seen.written).intersect(seen.present);
-            invalidations.extend(entry.drop(seen.process, |there| there.subtract(seen.present)));
+        for scanned in scan {
+            let entry = self.processes.entry(scanned.process).or_default();
+            entry.pid = scanned.pid;
+            entry.carried = scanned.carried.clone();
+            entry.present_bytes = scanned.present.bytes();
+            entry.pending = entry.pending.union(scanned.written).intersect(scanned.present);
+            // The target drops its copies of the pages that the process no longer has.
+            invalidations.extend(
+                entry.drop(scanned.process, |on_target| on_target.subtract(scanned.present)),
+            );
         }
 
         invalidations

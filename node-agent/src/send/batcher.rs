@@ -42,27 +42,28 @@ impl<R: PageRoute> PageBatcher<R> {
         Ok(())
     }
 
-    /// Sends each message as it fills up. The addresses of a process must ascend.
+    /// Appends pages, and sends each message as it fills up. The addresses of a process must
+    /// ascend.
     pub(super) fn add(
         &mut self,
         PageBatch { mut address, mut bytes }: PageBatch<'_>,
     ) -> Result<()> {
         while !bytes.is_empty() {
-            let room = R::BATCH_BYTES - self.data.len();
-            let (now, later) = bytes.split_at(room.min(bytes.len()));
-            if self.data.capacity() - self.data.len() < now.len() {
+            let free_bytes = R::BATCH_BYTES - self.data.len();
+            let (fitting, rest) = bytes.split_at(free_bytes.min(bytes.len()));
+            if self.data.capacity() - self.data.len() < fitting.len() {
                 // This reuses the buffer, once the earlier messages are gone.
-                self.data.reserve(room);
+                self.data.reserve(free_bytes);
             }
 
-            let end = address + now.len() as u64;
+            let end = address + fitting.len() as u64;
             self.ranges.insert(Span { start: address, end });
-            self.data.extend_from_slice(now);
-            if now.len() == room {
+            self.data.extend_from_slice(fitting);
+            if fitting.len() == free_bytes {
                 self.send()?;
             }
             address = end;
-            bytes = later;
+            bytes = rest;
         }
 
         Ok(())

@@ -26,12 +26,14 @@ pub(super) fn external_flows(
         let task = task?;
         let network = machine.network()?;
 
-        // A client of a published port has an entry before it has a socket.
+        // A client of a published port has a conntrack entry before the task has a socket for it,
+        // so the sockets prove nothing then.
         let is_published = task.template.ports().any(|port| port.publish.is_some());
         let is_internal = |peer: &IpAddr| {
             peer.is_loopback()
                 || matches!(peer, IpAddr::V4(peer) if network.spec().overlay.contains(peer))
         };
+        // `peer_addresses` is `None` if the task has a UDP socket, which may talk to anybody.
         if !is_published
             && matches!(peer_addresses(init), Ok(Some(peers)) if peers.iter().all(is_internal))
         {

@@ -35,9 +35,11 @@ const UNREPORTED_CHECKS_MAX: Duration = Duration::from_secs(3);
 /// Interval between warnings that CRIU still holds a container whose dump was canceled.
 const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Waits until the dump is complete. The task can then be killed or thawed through its source.
+/// Makes one attempt to freeze and dump a task. On success, the task is recorded in
+/// `source.frozen`, through which it is later killed or thawed.
 ///
-/// Sets `is_reported` once the leader's deadline for a frozen task has started.
+/// Sets `is_reported` once the leader has been told of the freeze, which starts its deadline for a
+/// frozen task.
 pub(super) async fn freeze_and_dump(
     freeze: Freeze,
     remaining: RemainingState,
@@ -65,6 +67,7 @@ pub(super) async fn freeze_and_dump(
             return Ok(dumped);
         }
         Ok(Err(failure)) => failure,
+        // After a panic the task may be frozen, so it must be treated as such.
         Err(_) => TaskState::Frozen(None).because(anyhow!("dump thread panicked")),
     };
 
@@ -74,9 +77,11 @@ pub(super) async fn freeze_and_dump(
 }
 
 /// Notifies the node's event loop if a container has been frozen for long and its dump is still
-/// running. After the dump is canceled, stops CRIU, and logs periodic warnings while it is stuck.
-/// CRIU is never killed, because it holds the task's processes. Without its directory it fails to
-/// create its next image, and then releases them.
+/// running. After the dump is canceled, makes CRIU give up, and logs periodic warnings while it is
+/// stuck. Never returns: the caller drops this future when the dump ends.
+///
+/// CRIU is never killed, because it holds the task's processes. Instead its directory is removed,
+/// so that it fails to create its next image, and then releases them.
 async fn report_slow_freeze(
     mut stage: watch::Receiver<Stage>,
     attempt: &FreezeAttempt,
@@ -84,6 +89,7 @@ async fn report_slow_freeze(
     id: &InstanceId,
     is_reported: &mut bool,
 ) -> Infallible {
+    // The wait fails if the attempt ends before the task is stopped.
     if stage.wait_for(|stage| *stage != Stage::Running).await.is_ok() {
         attempt.cancel.run_until_cancelled(until_report(stage, attempt.max_downtime)).await;
         *is_reported = true;

@@ -101,6 +101,8 @@ impl HeldTask {
 /// Kills a frozen container whose task now runs on the target, and forwards its buffered packets.
 /// Does nothing if the instance is not frozen for a migration.
 pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()> {
+    // This goes first, because a restarted agent has a handover to clean up but nothing in
+    // `frozen`.
     abandon_handover(source, id).await;
     let Some(FrozenContainer { packets, dump, cost, volumes }) = source.frozen.take(id) else {
         return Ok(());
@@ -115,6 +117,7 @@ pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()
         forward_packets(source, packets);
     }
 
+    // A process can't exit while it waits for a frozen volume.
     thaw_volumes(volumes).await;
     match dump {
         Some(dump) => dump.finish(PostDumpAction::Kill).await,
@@ -126,6 +129,7 @@ pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()
 /// buffered packets. After a post-copy the container may stay for a long time, as it has the only
 /// copy of some memory, so it is also disconnected from the network.
 pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
+    // The dump stays, so that the processes remain held.
     let take = |frozen: &mut FrozenContainer| {
         (frozen.packets.take(), frozen.cost.take(), std::mem::take(&mut frozen.volumes))
     };
@@ -139,6 +143,7 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
         record_freeze_cost(source, id, cost);
     }
 
+    // A copy on the same mounts can't resume until the original has released its file locks.
     if abandon_handover(source, id).await
         && let Err(error) = release_locks(source, id).await
     {

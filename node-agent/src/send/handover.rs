@@ -21,14 +21,15 @@ pub(super) fn offer(
         return Ok(None);
     }
 
-    // The source's copy may become the replica, and so must be a file of its own.
+    // With replication, this node's copy may become the replica, so it can't be the same file as
+    // the target's.
     let has_replica =
         task.volumes.iter().any(|volume| assignment.volumes.contains_key(&volume.dir));
     if has_replica || task.template.replication().is_some() {
         return Ok(None);
     }
 
-    // The restore would break a lease by opening its file.
+    // The restore would break a file lease (`F_SETLEASE`) by opening its file.
     if locks(machine, id)?.iter().any(|held| held.lock.kind == LockKind::Lease) {
         return Ok(None);
     }

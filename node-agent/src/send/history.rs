@@ -107,21 +107,24 @@ impl MigrationHistory {
         counts: &ObjectCounts,
         took: Duration,
     ) {
-        let (factors, now) =
+        // A factor is the measured freeze time divided by the predicted one.
+        let (factors, measured) =
             (&mut self.0.lock().factors, took.div_duration_f64(counts.freeze_time()));
-        let before = factors
+        // The entry is removed and appended again, which keeps the most recent ones at the back.
+        let previous = factors
             .iter()
-            .position(|(known, used, _)| known == task && *used == engine)
+            .position(|(other_task, other_engine, _)| other_task == task && *other_engine == engine)
             .and_then(|at| factors.remove(at));
 
         if factors.len() == TASKS_MAX {
             factors.pop_front();
         }
 
+        // A moving average, so that one outlier has only a quarter of the weight.
         factors.push_back((
             task.clone(),
             engine,
-            before.map_or(now, |(.., before)| (before * 3.0 + now) / 4.0),
+            previous.map_or(measured, |(.., previous)| (previous * 3.0 + measured) / 4.0),
         ));
     }
 }

@@ -63,11 +63,14 @@ impl TaskFiles {
             pids.extend(machine.freezer(*member)?.pids()?);
         }
 
+        // Lucene's lock depends on its file's birth time. That changes only in trees, which are
+        // copied file by file, so volumes aren't searched.
         let mut devices: Vec<_> = files.trees.iter().map(|tree| tree.device).collect();
         let lock =
             find_lucene_lock(&pids, &devices).context("failed to inspect the task's open files")?;
         files.identity.lucene_lock = lock.map(|path| format!("{path:?}"));
 
+        // A locked file or a database may depend on its device and inode numbers, in a volume too.
         devices.extend(&files.stable_devices);
         let sensitive = find_sensitive_file(&pids, &devices)
             .context("failed to inspect the task's open files")?;
@@ -98,14 +101,15 @@ impl TaskFiles {
         Ok(lists)
     }
 
+    /// Records the numbers of a container's image layers, root and tmpfs mounts, and their sizes.
     fn add_container(&mut self, machine: &Machine, member: &InstanceContainer) -> Result<()> {
         let bundle = machine.bundle(member)?;
-        let layer = bundle.writable_layer();
+        let writable = bundle.writable_layer();
         ensure!(
-            !layer.has_failed()?,
+            !writable.has_failed()?,
             "writes outside the task's volumes were lost: the node's disk was full or has failed"
         );
-        self.written_bytes = self.written_bytes.max(layer.used_bytes()?);
+        self.written_bytes = self.written_bytes.max(writable.used_bytes()?);
 
         let mut identity = ContainerIdentity::default();
         for layer in &bundle.layers {
@@ -116,6 +120,7 @@ impl TaskFiles {
 
         for filesystem in bundle.filesystems() {
             let device = stat(&filesystem.mount)?.st_dev;
+            // A root always keeps its inode numbers, and a tmpfs unless they are too high.
             let keeps_inodes = filesystem.is_root() || self.add_tmpfs(&filesystem)?;
             if keeps_inodes {
                 self.stable_devices.push(device);

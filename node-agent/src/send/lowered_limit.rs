@@ -9,6 +9,7 @@ use super::MigrationSource;
 use crate::instance::InstanceContainer;
 
 impl MigrationSource {
+    /// Returns a blocker if one of the task's containers uses more memory than its assigned limit.
     pub(crate) fn check_lowered_limits(&self, id: &InstanceId) -> Result<Option<Blocker>> {
         let task = self.node.task(id)?;
         for (member, spec) in InstanceContainer::containers(id, &task) {
@@ -19,6 +20,7 @@ impl MigrationSource {
             }
 
             let cgroup = self.machine.cgroup(&member);
+            // A limit that the kernel already enforces can't be exceeded.
             if cgroup.memory_max()?.is_some_and(|applied| applied <= limit) {
                 continue;
             }

@@ -68,11 +68,11 @@ impl MemorySender {
     /// sent.
     fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
         self.compared_in = scans.iter().map(|scan| scan.compare_time).sum();
-        let mut seen = Vec::new();
+        let mut scanned = Vec::new();
         let mut new_memfds = Vec::new();
         let no_mappings = Ranges::new();
         for (container, scan) in self.trackers.keys().zip(scans) {
-            seen.extend(scan.processes.iter().map(|process| ScannedProcess {
+            scanned.extend(scan.processes.iter().map(|process| ScannedProcess {
                 process: process_number(*container, process.process),
                 pid: process.pid,
                 fresh: process.fresh,
@@ -81,9 +81,10 @@ impl MemorySender {
                 carried: &process.mappings,
             }));
 
+            // A memfd is accounted for like a process, but has neither a PID nor mappings.
             for MemfdScan { number, origin, fresh, present, written } in &scan.memfds {
                 let process = process_number(*container, *number);
-                seen.push(ScannedProcess {
+                scanned.push(ScannedProcess {
                     process,
                     pid: 0,
                     fresh: *fresh,
@@ -97,10 +98,12 @@ impl MemorySender {
             }
         }
 
-        for invalidation in self.accounting.record_scan(&seen) {
+        for invalidation in self.accounting.record_scan(&scanned) {
             self.send_invalidation(invalidation)?;
         }
 
+        // Announce new memfds only now, or a `Forget` for an earlier user of the number would undo
+        // that.
         self.has_new_memfds |= !new_memfds.is_empty();
         for memfd in new_memfds {
             self.send_control(Message::Memfd(memfd))?;
@@ -151,14 +154,17 @@ impl MemorySender {
         Ok(())
     }
 
+    /// Reads `part` of the memory of a process or memfd, and queues its non-zero pages for sending.
+    /// If the task is `frozen`, an unreadable page is an error, because no later scan would find
+    /// it.
     fn send_part(&mut self, process: u32, pid: i32, part: &Ranges, frozen: bool) -> Result<()> {
-        let mut packing = PageBatcher::new(&self.outbox, process);
+        let mut batcher = PageBatcher::new(&self.outbox, process);
         let tracker = tracker_of(&mut self.trackers, process)?;
         let read = match memfd_number(process) {
-            Some(number) => tracker.read_memfd(number, part, &mut |batch| packing.add(batch)),
+            Some(number) => tracker.read_memfd(number, part, &mut |batch| batcher.add(batch)),
             None => read_pages(pid, part, &tracker.files(pid), &mut |batch| {
                 tracker.record_sent(pid, batch);
-                packing.add(batch)
+                batcher.add(batch)
             }),
         };
 
@@ -177,11 +183,15 @@ impl MemorySender {
             }
         };
 
-        packing.send()?;
+        batcher.send()?;
         tracker.record_zero(pid, &read.zero);
-        let lost = read.unread.bytes();
-        ensure!(!frozen || lost == 0, "failed to read {lost} bytes of memory of process {process}");
+        let unread_bytes = read.unread.bytes();
+        ensure!(
+            !frozen || unread_bytes == 0,
+            "failed to read {unread_bytes} bytes of memory of process {process}"
+        );
 
+        // Zero pages aren't sent, so the target must drop any older copies of them.
         let tried = read.delivered.union(&read.zero);
         if let Some(invalidation) = self.accounting.record_sent(process, &tried, &read.delivered) {
             self.send_invalidation(invalidation)?;
@@ -223,19 +233,22 @@ impl MemorySender {
     /// and more than that remains, leaves the memory for post-copy.
     pub(super) fn finish(
         &mut self,
-        mut last: Scans,
+        mut final_scans: Scans,
         postcopy_threshold_bytes: Option<u64>,
     ) -> Result<()> {
-        for (tracker, scan) in self.trackers.values_mut().zip(&mut last) {
+        // Complete the scans with their slow phase, which finds the writes that the kernel doesn't
+        // track.
+        for (tracker, scan) in self.trackers.values_mut().zip(&mut final_scans) {
             tracker.compare(scan).context("failed to scan for dirty pages")?;
         }
 
-        let left = self.record_scans(&last)?;
+        let pending_bytes = self.record_scans(&final_scans)?;
         match postcopy_threshold_bytes {
-            Some(most) if left > most => self.defer_to_postcopy()?,
+            Some(threshold) if pending_bytes > threshold => self.defer_to_postcopy()?,
             Some(_) | None => self.send_frozen()?,
         }
 
+        // Tell the target which mappings the CRIU images leave out.
         for (process, ranges) in self.accounting.carried() {
             self.send_control(Message::Carried(MigrateCarried { process, runs: runs(ranges) }))?;
         }

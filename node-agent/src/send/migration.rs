@@ -123,6 +123,7 @@ pub(super) async fn unthrottle(source: &MigrationSource, id: &InstanceId) {
     }
 }
 
+/// Checks the task, connects to the target and runs the transfer.
 async fn try_send(
     source: &MigrationSource,
     id: &InstanceId,
@@ -145,6 +146,7 @@ async fn try_send(
     let sending = OutgoingTransfer { source, id, request, cancel, candidate, stream };
     let mut sent = sending.run().await;
 
+    // Tell the target why the transfer failed. If it failed first, its reason is the real cause.
     if let Err(TransferFailure { cause, .. }) = &mut sent
         && !cancel.is_cancelled()
         && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
@@ -245,9 +247,12 @@ impl OutgoingTransfer<'_> {
         }
     }
 
+    /// Alternates between pre-copy and a freeze until the task is dumped, and then sends the rest.
+    /// Returns the statistics of the freeze. Those of pre-copy go to `precopy_stats`, even on
+    /// failure.
     async fn run_phases(
         &self,
-        stats: &mut MigrationStats,
+        precopy_stats: &mut MigrationStats,
     ) -> Result<MigrationStats, TransferFailure> {
         let throttle =
             Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
@@ -260,7 +265,7 @@ impl OutgoingTransfer<'_> {
         let (dumped, _permit) = loop {
             let precopy = self.prepare_precopy(remaining, blockers, &throttle, spent);
             (remaining, blockers) =
-                self.precopy(precopy, stats).await.map_err(failed_while_running)?;
+                self.precopy(precopy, precopy_stats).await.map_err(failed_while_running)?;
 
             let permit = self.wait_for_other_freezes().await;
             match self.freeze(remaining, &throttle).await? {
@@ -268,6 +273,8 @@ impl OutgoingTransfer<'_> {
                 FreezeOutcome::Postponed(kept) => remaining = *kept,
             }
 
+            // The task runs again. Pre-copy continues under its bandwidth limit, and without the
+            // I/O limits that the thaw has restored.
             self.stream.outbox.restore_limit();
             lift_io_limits(&self.source.machine, self.id);
             spent = began.elapsed();
@@ -295,27 +302,36 @@ impl OutgoingTransfer<'_> {
         })
     }
 
+    /// Chooses pre-restore if the task and the parameters allow it, and otherwise CRIU. Fails if
+    /// pre-restore is impossible, and CRIU is forbidden or blocked.
     fn choose_engine(&self) -> Result<Engine> {
         let params = self.request.params;
         let memory = dirty_tracking(params).map(|tracking| self.memory_sender(tracking));
         let criu = CriuEngine { memory, ..CriuEngine::default() };
 
-        let is_plain = self.request.migration.is_some() && is_plain_precopy(params);
+        let is_plain_migration = self.request.migration.is_some() && is_plain_precopy(params);
 
-        match EngineChoice::new(&self.source.machine, &self.candidate, params.engine, is_plain) {
+        match EngineChoice::new(
+            &self.source.machine,
+            &self.candidate,
+            params.engine,
+            is_plain_migration,
+        ) {
             EngineChoice::Criu => Ok(Engine::Criu(criu)),
             EngineChoice::Unsupported(cause) => self.fallback(criu).take(&cause),
-            EngineChoice::PreRestore(mut source) => {
+            EngineChoice::PreRestore(mut pre_restore_source) => {
                 let mut fallback = self.fallback(criu);
-                let has_failed = self.source.aborted_pre_restores.take(self.id).is_some();
-                if has_failed && matches!(fallback, Fallback::Criu(_)) {
+                let has_aborted_before = self.source.aborted_pre_restores.take(self.id).is_some();
+                // Some failures of a pre-restore come too late to fall back, so after one, CRIU is
+                // preferred if it can migrate the task.
+                if has_aborted_before && matches!(fallback, Fallback::Criu(_)) {
                     return fallback
                         .take(&dray_prerestore::Error::from(Unsupported::Aborted).into());
                 }
 
                 // Lets tests on one kernel replace the vDSO.
                 if self.source.machine.failpoint_blocking("source-comparing-vdso").is_ok() {
-                    source.set_target_vdso(&self.stream.target_vdso);
+                    pre_restore_source.set_target_vdso(&self.stream.target_vdso);
                 }
 
                 let migration =
@@ -323,7 +339,7 @@ impl OutgoingTransfer<'_> {
                 let outbox = self.stream.outbox.clone();
                 match PageStreamWriter::open(&self.source.machine.credentials, migration, &outbox) {
                     Ok(pages) => Ok(Engine::pre_restore(
-                        PreRestoreSender::new(*source, outbox, pages),
+                        PreRestoreSender::new(*pre_restore_source, outbox, pages),
                         fallback,
                     )),
                     Err(cause) => fallback.take(&cause),
@@ -358,7 +374,8 @@ impl OutgoingTransfer<'_> {
         )
     }
 
-    /// `spent` is the part of the timeout that passed before a freeze was postponed.
+    /// Assembles the state of the pre-copy loop. `spent` is the part of the timeout that passed
+    /// before a freeze was postponed.
     fn prepare_precopy(
         &self,
         remaining: RemainingState,
@@ -415,6 +432,7 @@ impl OutgoingTransfer<'_> {
         mut precopy: Precopy,
         stats: &mut MigrationStats,
     ) -> Result<(RemainingState, TransientBlockers)> {
+        // After a postponed freeze, the statistics continue from the earlier rounds.
         precopy.rounds = std::mem::take(&mut stats.rounds);
         precopy.throttle_percent = stats.throttle_percent;
 
@@ -435,6 +453,7 @@ impl OutgoingTransfer<'_> {
             self.source.history.record_bandwidth(&self.request.to, converge.bandwidth());
         }
 
+        // Memory is left for post-copy only if more remains than fits into the downtime budget.
         let is_postcopy = self.request.migration.is_some() && self.request.params.is_postcopy();
         if is_postcopy && let Engine::Criu(criu) = &mut engine {
             criu.postcopy_threshold_bytes = Some(converge.budget_bytes(fixed_freeze_cost));
@@ -464,9 +483,10 @@ impl OutgoingTransfer<'_> {
         )
     }
 
-    /// Freezes the container and dumps it with CRIU. Cancellation doesn't interrupt this call,
-    /// because CRIU must release the task itself. CRIU can't dump a connection in mid-handshake, so
-    /// in that case the container is briefly resumed and frozen again.
+    /// Freezes the container and dumps it. If the checks find something transient, such as a TCP
+    /// handshake in progress, the container is briefly resumed and frozen again.
+    ///
+    /// Cancellation doesn't interrupt this call, because CRIU must release the task itself.
     async fn freeze(
         &self,
         mut remaining: RemainingState,
@@ -475,7 +495,7 @@ impl OutgoingTransfer<'_> {
         let source = self.source;
         let ip = self.request.ip;
         let mut tries = 0;
-        let mut unsupported = 0;
+        let mut pre_restore_failures = 0;
         let mut is_reported = false;
 
         loop {
@@ -492,9 +512,11 @@ impl OutgoingTransfer<'_> {
                 Err(failure) => failure,
             };
 
+            // Only a retryable failure goes on, with the state that remains to be sent.
             let (packets, mut kept) = match *task {
                 TaskState::Retryable(packets, kept) => (packets, kept),
                 TaskState::Running => {
+                    // Make the task's next migration prefer CRIU.
                     if cause.is::<dray_prerestore::Error>() {
                         source.aborted_pre_restores.put(self.id, ());
                     }
@@ -513,8 +535,9 @@ impl OutgoingTransfer<'_> {
             thawed.map_err(|cause| TransferFailure::new(cause, true))?;
             self.candidate.clear_dumps().map_err(failed_while_running)?;
 
-            unsupported += u32::from(cause.is::<dray_prerestore::Error>());
-            if unsupported == PRE_RESTORE_ATTEMPTS {
+            // If pre-restore keeps finding something unsupported, go back to pre-copy with CRIU.
+            pre_restore_failures += u32::from(cause.is::<dray_prerestore::Error>());
+            if pre_restore_failures == PRE_RESTORE_ATTEMPTS {
                 self.fall_back_from_freeze(&mut kept.engine, &cause, is_reported)
                     .map_err(failed_while_running)?;
                 return Ok(FreezeOutcome::Postponed(kept));
@@ -524,6 +547,8 @@ impl OutgoingTransfer<'_> {
             }
             tokio::time::sleep(FREEZE_BACKOFF.delay(tries)).await;
 
+            // The task has forked, and CRIU's copy wouldn't fit its memory limit. That outlasts
+            // these quick retries, so go back to pre-copy, if this transfer may wait.
             if !kept.engine.is_pre_restore() && self.candidate.is_over_memory_limit() {
                 if !waits_for_blockers(self.request.migration.as_ref()) {
                     return Err(failed_while_running(cause));
@@ -549,8 +574,9 @@ impl OutgoingTransfer<'_> {
         }
     }
 
-    /// CRIU has to copy all memory again. If time is too short for that, the next migration starts
-    /// with CRIU.
+    /// Switches `engine` from pre-restore to CRIU, which has to copy all memory again. Fails if
+    /// there is no time for that, because the task's group is frozen or the leader has been told of
+    /// the freeze (`is_reported`). The task's next migration then starts with CRIU.
     fn fall_back_from_freeze(
         &self,
         engine: &mut Engine,
@@ -560,8 +586,11 @@ impl OutgoingTransfer<'_> {
         self.source.aborted_pre_restores.put(self.id, ());
         block_in_place(|| engine.fall_back(cause))?;
 
-        let is_in_group =
-            self.request.migration.as_ref().is_some_and(|one| one.freeze == FreezeTrigger::Wait);
+        let is_in_group = self
+            .request
+            .migration
+            .as_ref()
+            .is_some_and(|migration| migration.freeze == FreezeTrigger::Wait);
         ensure!(
             !is_in_group,
             "{cause:#}, and the frozen group can't wait for CRIU's pre-copy: try again"
@@ -614,6 +643,8 @@ fn dirty_tracking(params: MigrationParams) -> Option<DirtyTracking> {
     }
 }
 
+/// Derives the pre-copy policy from a transfer's parameters. `spent` is the part of the timeout
+/// that has already passed.
 fn precopy_policy(request: &TransferRequest, spent: Duration) -> PrecopyPolicy {
     /// Unlike `Duration::MAX`, this can be added to an `Instant`.
     const NEVER: Duration = Duration::from_secs(1 << 32);
@@ -631,6 +662,7 @@ fn precopy_policy(request: &TransferRequest, spent: Duration) -> PrecopyPolicy {
         limit: params.bandwidth_bytes_per_s,
     };
 
+    // A timeout that restarts with each progress is enforced by the leader alone.
     if params.is_stall_timeout {
         PrecopyPolicy { timeout: NEVER, ..policy }
     } else {

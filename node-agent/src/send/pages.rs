@@ -67,6 +67,7 @@ pub(crate) async fn serve_pages(
 
     let reached = source.machine.failpoint("source-serving-pages").await;
     reached.map_err(|error| PostcopyError::Transient(error).status())?;
+    // Only background requests are paced: a process is waiting for each of the others.
     let limit = assigned.params.bandwidth_bytes_per_s;
     let pacer = start.background.then(|| source.pacer.limited(limit));
     let bandwidth = source.history.bandwidth(&assigned.peer);
@@ -121,6 +122,8 @@ fn frozen_processes(
     Ok(all)
 }
 
+/// Maps the PIDs inside a frozen container to host PIDs. A container that is gone has lost its
+/// memory for good, but one that isn't frozen is a transient error.
 fn frozen_in(
     machine: &Machine,
     id: &InstanceContainer,
@@ -216,8 +219,8 @@ fn read(
 
     match read.unread.bytes() {
         0 => Ok(found),
-        lost => Err(PostcopyError::Lost(format!(
-            "failed to read {lost} bytes of memory of process {process}"
+        unread_bytes => Err(PostcopyError::Lost(format!(
+            "failed to read {unread_bytes} bytes of memory of process {process}"
         ))),
     }
 }

@@ -117,6 +117,7 @@ pub(crate) async fn run_preflights(
     source: MigrationSource,
     reports: watch::Receiver<Arc<StatusReports>>,
 ) {
+    // Keyed by instance and restart count, so that a restarted task begins a new schedule.
     let mut schedules: BTreeMap<(InstanceId, u32), Schedule> = BTreeMap::new();
     loop {
         let now = Instant::now();
@@ -126,7 +127,7 @@ pub(crate) async fn run_preflights(
         let next = schedules
             .iter_mut()
             .filter(|(_, schedule)| schedule.due <= now)
-            .min_by_key(|(_, one)| one.due);
+            .min_by_key(|(_, schedule)| schedule.due);
         let Some(((id, _), schedule)) = next else {
             sleep(TICK).await;
             continue;
@@ -164,12 +165,14 @@ fn reschedule(
     for task in reports.tasks.values().filter(|task| is_undisturbed(task)) {
         let run = (InstanceId { task: task.task.clone(), epoch: task.epoch }, task.restarts);
         let mut schedule = before.remove(&run).unwrap_or_else(|| Schedule::new(now));
+        // A dry run or a migration of this task has failed.
         if source.rechecks.take(&run.0).is_some() {
             schedule.expedite(now);
         }
         schedules.insert(run, schedule);
     }
 
+    // Drop the marks of tasks that have left this node, which nothing else would remove.
     for marked in [&source.rechecks, &source.aborted_pre_restores] {
         marked.lock().retain(|id, ()| reports.tasks.values().any(|task| task.task == id.task));
     }
@@ -180,6 +183,8 @@ fn is_undisturbed(task: &TaskReport) -> bool {
     task.phase == TaskPhase::Running && task.transfer_phase == TransferPhase::Idle
 }
 
+/// Returns what would keep a task from migrating under its workload's policy. With `is_thorough`,
+/// it is inspected as in a dry run.
 fn find_blockers(
     source: &MigrationSource,
     machine: &Machine,
@@ -199,7 +204,8 @@ fn find_blockers(
 
     let mut blockers = candidate.report.blockers.clone();
     blockers.extend(source.check_lowered_limits(id)?);
-    // A dry run only warns about these.
+    // A migration ends `exec` commands and waits for forked children, so a dry run only warns about
+    // these.
     blockers.retain(|blocker| !blocker.is_exec() && !blocker.is_passing_fork());
 
     let Some(policy) = policy else { return Ok(blockers) };
@@ -211,15 +217,17 @@ fn find_blockers(
     );
     blockers.extend(source.history.check_freeze(&id.task, &candidate.report.counts, limit_ms));
 
-    let is_forced = policy.engine == MigrationEngine::PreRestore;
-    if is_forced || blockers.iter().any(Blocker::only_blocks_criu) {
-        let is_plain = matches!(policy.mode, MigrationMode::Auto | MigrationMode::PreCopy)
+    // Find out whether pre-restore supports the task only if that matters: if it is required, or
+    // would get around a blocker of CRIU's.
+    let requires_pre_restore = policy.engine == MigrationEngine::PreRestore;
+    if requires_pre_restore || blockers.iter().any(Blocker::only_blocks_criu) {
+        let is_plain_precopy = matches!(policy.mode, MigrationMode::Auto | MigrationMode::PreCopy)
             && policy.on_timeout != OnTimeout::PostCopy;
-        match EngineChoice::new(machine, &candidate, policy.engine, is_plain) {
+        match EngineChoice::new(machine, &candidate, policy.engine, is_plain_precopy) {
             EngineChoice::PreRestore(_) => {
                 blockers.retain(|blocker| blocks(blocker, policy.engine))
             }
-            EngineChoice::Unsupported(cause) if is_forced => return Err(cause),
+            EngineChoice::Unsupported(cause) if requires_pre_restore => return Err(cause),
             EngineChoice::Unsupported(_) | EngineChoice::Criu => {}
         }
     }

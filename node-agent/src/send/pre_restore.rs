@@ -35,7 +35,8 @@ struct StreamSink<'a> {
     loses_pages: bool,
 }
 
-/// Fails if pre-restore doesn't support the task as it is now. This has no effect on the task.
+/// Opens the source's side of a pre-restore, without any effect on the task. Fails if pre-restore
+/// doesn't support the task as it is now.
 pub(super) fn open_source(machine: &Machine, candidate: &DumpCandidate) -> Result<Source> {
     let tracking = DirtyTracking::detect();
     ensure!(tracking != DirtyTracking::None, Error::from(Unsupported::Mode));

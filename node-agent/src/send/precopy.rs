@@ -94,6 +94,7 @@ impl Precopy {
         self.source.history.freeze_time(&self.id.task, self.engine.kind(), &self.counts)
     }
 
+    /// Runs rounds as the controller decides, and returns when it is time to freeze the task.
     fn copy(&mut self) -> Result<()> {
         self.source.machine.failpoint_blocking("source-precopy")?;
         if let Some(reporter) = &self.reporter {
@@ -112,11 +113,14 @@ impl Precopy {
         loop {
             let decision = self.scan_and_decide(&mut state)?;
             match decision.action {
+                // A pre-restore can't freeze before its first round, however little there is to
+                // send.
                 PrecopyAction::Freeze | PrecopyAction::Force | PrecopyAction::Idle { .. }
                     if self.engine.needs_round() =>
                 {
                     self.round(&mut state, Duration::ZERO)?;
                 }
+                // Something transient blocks the freeze. Keep the target up to date meanwhile.
                 PrecopyAction::Freeze | PrecopyAction::Force
                     if self.should_postpone_freeze(&state)? =>
                 {
@@ -129,6 +133,8 @@ impl Precopy {
                 }
 
                 PrecopyAction::Freeze | PrecopyAction::Force => {
+                    // If CRIU has taken over during the last rounds, its pre-copy starts from
+                    // nothing.
                     if self.engine.is_pre_restore() && !self.catch_up(&mut state)? {
                         continue;
                     }
@@ -144,6 +150,7 @@ impl Precopy {
                 PrecopyAction::Cancel => bail!("{}", decision.reason),
                 PrecopyAction::Throttle { permille } => {
                     self.throttle.apply(permille)?;
+                    // `permille` is the CPU time that the task keeps, and this is what it loses.
                     let percent = (1000 - permille.min(1000)) / 10;
                     self.throttle_percent = self.throttle_percent.max(percent);
                     self.source.machine.failpoint_blocking("source-throttled")?;
@@ -219,6 +226,7 @@ impl Precopy {
             ..state.measured
         };
 
+        // What is pending now is what the task has dirtied during the last round.
         if let Some(round) = self.rounds.last_mut() {
             round.dirty_bytes = pending_bytes;
         }
@@ -232,11 +240,16 @@ impl Precopy {
             reporter.report_decision(&decision, self.round_number(), pending_bytes);
         }
 
-        // Convergence needs no separate report if the task is frozen immediately.
-        let waits =
+        // The leader waits for this report to freeze a group. It isn't needed if the task is frozen
+        // immediately.
+        let keeps_running =
             matches!(decision.action, PrecopyAction::Send { .. } | PrecopyAction::Idle { .. });
         let is_ready = decision.converged && !self.engine.needs_round();
-        if is_ready && waits && !self.reported_converged && !self.should_postpone_freeze(state)? {
+        if is_ready
+            && keeps_running
+            && !self.reported_converged
+            && !self.should_postpone_freeze(state)?
+        {
             self.reported_converged = true;
             Handle::current()
                 .block_on(self.source.node.send_event(&self.id, InstanceEvent::Converged));
@@ -258,25 +271,29 @@ impl Precopy {
     }
 
     /// Runs one pre-copy round: sends the changes and waits for the target's acknowledgment. On
-    /// timeout, the remainder is left for the freeze or the migration is canceled.
+    /// timeout, the remainder is left for the freeze or the migration is canceled. The round lasts
+    /// at least `pause`, unless the assignment changes.
     fn round(&mut self, state: &mut RoundState, pause: Duration) -> Result<()> {
         let started = Instant::now();
         let number = self.round_number();
         state.measured.cleaned_bytes = 0;
 
+        // Pages on the parallel connections must not overtake the announcement of their memfd.
         if self.engine.take_new_memfds() {
             self.stream.outbox.put(OutboxItem::round(number))?;
             self.wait_stored(number, None)?;
         }
 
-        let link = self.stream.outbox.sent().total();
-        let content = self.stream.outbox.content();
-        let until = state.began + self.converge.timeout();
+        let link_bytes_before = self.stream.outbox.sent().total();
+        let content_bytes_before = self.stream.outbox.content();
+        let timeout_at = state.began + self.converge.timeout();
         let cancel = self.cancel.clone();
         let source = self.source.clone();
         let migration = self.migration_id();
-        let should_continue =
-            || Instant::now() < until && !cancel.is_cancelled() && !is_urgent(&source, migration);
+        let should_continue = || {
+            Instant::now() < timeout_at && !cancel.is_cancelled() && !is_urgent(&source, migration)
+        };
+        // Send the memory, and then the files. A pre-restore's first round needs the files first.
         if self.engine.needs_round() {
             self.send_mount_points(number, &should_continue)?;
         }
@@ -300,6 +317,7 @@ impl Precopy {
         }
 
         self.trees.send_while(&should_continue)?;
+        // The list of cached files is only a hint for the target, so it is sent once.
         if number == 1
             && self.migration.as_ref().is_some_and(|migration| may_warm_up(&migration.task))
         {
@@ -308,23 +326,26 @@ impl Precopy {
 
         // Wait until the target has stored the pages that were sent on the parallel streams.
         self.stream.outbox.block_on(self.stream.flush(number))??;
-        let late_at = self.converge.cancels_on_timeout().then_some(until);
-        if late_at.is_some_and(|late_at| Instant::now() >= late_at) {
+        let cancel_at = self.converge.cancels_on_timeout().then_some(timeout_at);
+        if cancel_at.is_some_and(|cancel_at| Instant::now() >= cancel_at) {
             return self.on_timeout(state);
         }
+        // The freeze is due, so the bandwidth limit would only delay it.
         if !should_continue() {
             self.stream.outbox.lift_limit();
         }
 
         self.stream.outbox.put(OutboxItem::round(number))?;
-        if !self.wait_stored(number, late_at)? {
+        if !self.wait_stored(number, cancel_at)? {
             return self.on_timeout(state);
         }
 
+        // Measure the round for the next decision.
         let took = started.elapsed();
-        state.measured.sent_bytes = self.stream.outbox.content() - content;
-        state.measured.link_bytes = self.stream.outbox.sent().total() - link;
+        state.measured.sent_bytes = self.stream.outbox.content() - content_bytes_before;
+        state.measured.link_bytes = self.stream.outbox.sent().total() - link_bytes_before;
         state.measured.sent_in = took;
+        // Only a round that wasn't cut short has dealt with all dirty memory.
         if self.engine.is_pre_restore() && should_continue() {
             state.measured.cleaned_bytes = state.measured.memory_bytes;
         }
@@ -333,6 +354,7 @@ impl Precopy {
         self.rounds.push(PreCopyRound {
             number,
             sent_bytes,
+            // The next scan fills this in.
             dirty_bytes: 0,
             took_us: micros(took),
         });
@@ -364,7 +386,8 @@ impl Precopy {
     }
 
     /// Waits until the migration's target acknowledges that it has stored a pre-copy round. Returns
-    /// `false` if `deadline` passes first.
+    /// `false` if `deadline` passes first. If the target reports that its pre-restore has failed,
+    /// falls back to CRIU.
     fn wait_stored(&mut self, number: u32, deadline: Option<Instant>) -> Result<bool> {
         let mut assignment = self.source.node.watch_assignment();
         let stored = self.stream.outbox.block_on(async {
@@ -375,7 +398,8 @@ impl Precopy {
                     // needed.
                     stored = &mut stored => break stored.map(Some),
                     () = sleep_until(deadline) => break Ok(None),
-                    // The loop keeps waiting for the target after this arm.
+                    // If the leader now demands the freeze, send what is queued at full speed. The
+                    // loop keeps waiting for the target.
                     changed = assignment.changed() => {
                         changed?;
                         if is_urgent(&self.source, self.migration_id()) {

@@ -35,7 +35,7 @@ impl ProgressReporter {
         remaining_bytes: u64,
     ) {
         let estimate = decision.estimate;
-        let decided = TransferStatus {
+        let status = TransferStatus {
             round,
             remaining_bytes,
             dirty_bytes_per_s: estimate.dirty_rate,
@@ -44,11 +44,12 @@ impl ProgressReporter {
             estimated_freeze_us: micros(estimate.freeze),
             estimated_memory_us: micros(estimate.memory),
             estimated_files_us: micros(estimate.files),
+            // The estimate has the CPU time that the task keeps, and the status what it loses.
             throttle_percent: (1000 - estimate.throttle_permille.min(1000)) / 10,
             ..TransferStatus::default()
         };
 
-        self.transfers.publish(self.migration, LiveProgress::sending(decided, &self.outbox));
+        self.transfers.publish(self.migration, LiveProgress::sending(status, &self.outbox));
     }
 }
 

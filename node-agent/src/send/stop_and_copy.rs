@@ -50,19 +50,21 @@ pub(super) async fn send_final_state(
     }
 
     let totals = final_totals(&source.machine, candidate);
-    let SentFiles { trees, volumes, began_us: files_us, took: files } =
+    // Wait for the transfers that began with the dump.
+    let SentFiles { trees, volumes, began_us: files_began_us, took: files_took } =
         (&mut dumped.trees).await.context("worker thread panicked")??;
     let memory_bytes = (&mut dumped.processes.memory).await.context("worker thread panicked")?;
     let memory_bytes = memory_bytes.context("failed to send the remaining memory")?;
     source.frozen.record_wait(id, started.elapsed());
 
+    // Gather the task's metadata, and send it with the images.
     let flows = (&mut dumped.flows).await.context("worker thread panicked")??;
     let totals = totals.await.context("worker thread panicked")?;
     let secondary_containers = sidecar_metadata(&source.machine, id)?;
     let health = load_health(&source.machine, id);
     let frozen_us = stream.target_time(dumped.frozen_us);
     let metadata = TaskMetadata { frozen_us, health, flows, secondary_containers, totals };
-    let rest = FinalArchives {
+    let final_archives = FinalArchives {
         outbox: stream.outbox.clone(),
         metadata,
         dumps: dump_archives(candidate, dumped.processes.engine),
@@ -76,15 +78,17 @@ pub(super) async fn send_final_state(
         tokio::task::block_in_place(|| super::handover::begin(&source.machine, id))?;
     }
 
-    let (frozen, mut volumes) = source.machine.blocking(move |machine| rest.send(machine)).await?;
+    let (freeze_guards, mut volume_sender) =
+        source.machine.blocking(move |machine| final_archives.send(machine)).await?;
     // Keep the volumes frozen until the migration commits or aborts. If it already has, they are
     // thawed here.
-    source.frozen.edit(id, |container| container.volumes = frozen);
+    source.frozen.edit(id, |container| container.volumes = freeze_guards);
     stream.received().await?;
-    volumes.confirm();
+    volume_sender.confirm();
 
+    // Report the steps on the target's clock, on which the freeze ends.
     let mut steps = dump_steps(&dumped);
-    steps.push(step(Side::Source, "files", files_us, files));
+    steps.push(step(Side::Source, "files", files_began_us, files_took));
     steps.push(step(Side::Source, "transfer", began_us, started.elapsed()));
     for step in &mut steps {
         step.started_us = stream.target_time(step.started_us);
@@ -115,21 +119,24 @@ struct FinalArchives {
 }
 
 impl FinalArchives {
-    /// Ends the stream. Returns the frozen volumes, and their sender, which awaits confirmation.
+    /// Sends the metadata, the CRIU images and the volumes' last blocks, and ends the stream.
+    /// Returns the guards that keep the volumes frozen, and their sender, which awaits
+    /// confirmation.
     fn send(mut self, machine: &Machine) -> Result<(Vec<VolumeFreezeGuard>, VolumeSender)> {
         let mut writer = self.outbox.archive(Archive::Metadata.to_string());
         serde_json::to_writer(&mut writer, &self.metadata)?;
         writer.finish()?;
         machine.failpoint_blocking("source-sending")?;
 
-        let mut is_renamed = false;
+        let mut has_new_links = false;
         for (archive, dump) in &self.dumps {
             trees::send(&self.outbox, archive, &mut Tree::open(dump)?, &[])?;
-            is_renamed |= has_link_remaps(dump)?;
+            has_new_links |= has_link_remaps(dump)?;
         }
 
-        if is_renamed {
-            // CRIU created links to open but deleted files, so the file trees have changed.
+        if has_new_links {
+            // CRIU created links to open but deleted files, so the file trees have changed. The
+            // volumes may have too, so they are thawed here, and frozen and sent again below.
             drop(self.volumes.take());
             self.trees.send_frozen()?;
         }

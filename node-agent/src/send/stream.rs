@@ -97,17 +97,19 @@ impl MigrationStream {
     ) -> Result<MigrationStream> {
         let mut target =
             rpc::peer_client(&source.machine, &migration.peer, migration.peer_address)?;
+        // First ask the target what it offers for the task's requirements.
         let mut demand = candidate.requirements(&source.machine, id, migration.params)?;
         let refused = |status| target_error(migration, &status);
         let offer = target
             .offer(OfferRequest { needs: serde_json::to_vec(&demand)?.into() })
             .await
             .map_err(refused)?;
-        let here = &source.machine.config.name;
-        let version = version::choose(here, &migration.peer, offer.get_ref())?;
+        let source_name = &source.machine.config.name;
+        let version = version::choose(source_name, &migration.peer, offer.get_ref())?;
 
         let OfferResponse { renumbers_files, takes_mounts, unknown_layers, vdso, .. } =
             offer.into_inner();
+        // The target needs the inode numbers of the image layers that it numbers differently.
         let files = candidate.files.clone();
         demand.identity.layer_inodes =
             source.machine.blocking(move |_| files.layer_inodes(&unknown_layers)).await?;
@@ -115,8 +117,8 @@ impl MigrationStream {
         let pacer = source.pacer.limited(migration.params.bandwidth_bytes_per_s);
         let first = start_message(migration, serde_json::to_vec(&demand)?, version);
         let (outbox, messages) = Outbox::new(first, pacer, AdaptiveCompression::default(), cancel);
-        let answers = target.migrate(messages).await.map_err(refused)?;
-        let stream = MigrationStream::new(outbox, version, Box::pin(answers.into_inner()));
+        let responses = target.migrate(messages).await.map_err(refused)?;
+        let stream = MigrationStream::new(outbox, version, Box::pin(responses.into_inner()));
         Ok(MigrationStream {
             renumbers_files,
             takes_mounts,

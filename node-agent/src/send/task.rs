@@ -74,6 +74,8 @@ impl DumpCandidate {
         DumpCandidate::inspect_with(machine, id, inspect_passively)
     }
 
+    /// Runs `check` on each running container. Returns the main container, with the others as its
+    /// sidecars, and with a report that covers the whole task.
     fn inspect_with(machine: &Machine, id: &InstanceId, check: Check) -> Result<DumpCandidate> {
         let members = active_containers(machine, id)?;
         let mut main = DumpCandidate::inspect_container(machine, &members[0], check)?;
@@ -81,27 +83,29 @@ impl DumpCandidate {
             return Ok(main);
         }
 
-        let own = std::mem::take(&mut main.report);
-        main.report.add(&main.member.name, own);
+        // Adding the report again labels its blockers with the container's name.
+        let main_report = std::mem::take(&mut main.report);
+        main.report.add(&main.member.name, main_report);
         for member in &members[1..] {
-            let mut other = DumpCandidate::inspect_container(machine, member, check)
+            let mut sidecar = DumpCandidate::inspect_container(machine, member, check)
                 .map_err(|error| member.error_context(error))?;
-            other.spec.shares = Some(if other.pid_namespace()? == main.pid_namespace()? {
+            sidecar.spec.shares = Some(if sidecar.pid_namespace()? == main.pid_namespace()? {
                 SharedNamespaces::Processes
             } else {
                 SharedNamespaces::Network
             });
-            main.report.add(&member.name, other.report.clone());
-            main.sidecars.push(other);
+            main.report.add(&member.name, sidecar.report.clone());
+            main.sidecars.push(sidecar);
         }
 
-        let open_twice = main.shared_file_blocker()?;
-        main.report.blockers.extend(open_twice);
+        let shared_file_blocker = main.shared_file_blocker()?;
+        main.report.blockers.extend(shared_file_blocker);
         Ok(main)
     }
 
-    /// Adds what a checkpoint doesn't need: the offer of the task's mounts, and file locks on
-    /// shared paths as blockers, in the report and at the freeze.
+    /// Adds what a migration needs but a checkpoint doesn't: the offer to hand the task's mounts
+    /// over, and the blockers on shared paths, such as file locks. The mount points of those paths
+    /// are kept, so that the locks can be checked again at the freeze.
     pub(crate) fn for_migration(
         mut self,
         machine: &Machine,
@@ -113,18 +117,22 @@ impl DumpCandidate {
         self.files.identity.mounts = super::handover::offer(machine, &id, task, assignment)?;
 
         for (member, container) in InstanceContainer::containers(&id, task) {
-            let one = match self.sidecars.iter_mut().find(|one| one.member.number == member.number)
+            let candidate = match self
+                .sidecars
+                .iter_mut()
+                .find(|candidate| candidate.member.number == member.number)
             {
                 Some(sidecar) => sidecar,
+                // Number 0 is the main container. Any other that isn't listed has finished.
                 None if member.number == 0 => &mut self,
                 None => continue,
             };
 
             // The scheduler migrates only tasks whose host paths are all shared.
-            let mounts = one.host_mounts(machine, &container.host_paths)?;
-            one.shared_mounts = mounts.keys().cloned().collect();
-            let mut blockers = confirm_shared_locks(&one.spec, &one.shared_mounts)?;
-            blockers.extend(one.replaced_shares(machine, &mounts)?);
+            let mounts = candidate.host_mounts(machine, &container.host_paths)?;
+            candidate.shared_mounts = mounts.keys().cloned().collect();
+            let mut blockers = confirm_shared_locks(&candidate.spec, &candidate.shared_mounts)?;
+            blockers.extend(candidate.replaced_shares(machine, &mounts)?);
             self.report.blockers.extend(blockers);
         }
 
@@ -223,6 +231,7 @@ impl DumpCandidate {
             .ino())
     }
 
+    /// Describes one running container for CRIU, and finds its blockers with `check`.
     fn inspect_container(
         machine: &Machine,
         id: &InstanceContainer,
@@ -242,6 +251,8 @@ impl DumpCandidate {
             mounts: state.externals.iter().map(|external| external.path.clone()).collect(),
             stdio: state.stdio,
             log_level,
+            // This and the following fields depend on the whole task or the transfer, and are set
+            // later.
             shares: None,
             checksums: false,
             stable_devices: Vec::new(),
@@ -290,6 +301,8 @@ impl DumpCandidate {
             ..self.files.identity.clone()
         };
 
+        // Keyed by the name that all copies of a volume share, so that the target finds its own
+        // copy.
         let volume_bytes = volumes(machine, id)?
             .values()
             .filter_map(|local| {

@@ -41,8 +41,8 @@ pub(crate) async fn take_checkpoint(
     cancel: &CancellationToken,
 ) -> InstanceEvent {
     let job = CheckpointJob { source, id, assigned, cancel, began: Instant::now() };
-    // Outlives the error handling: removing a large file is slow, and the task may still be
-    // throttled.
+    // Dropping this removes an incomplete file. That is slow, so it must wait until the error
+    // handling below has lifted the task's throttle.
     let temp_file = source.checkpoints.store.temp_file();
     let taken = match &temp_file {
         Ok(path) => job.run(path).await,
@@ -74,6 +74,8 @@ struct CheckpointJob<'a> {
 }
 
 impl CheckpointJob<'_> {
+    /// Writes the checkpoint to `temp_file` and commits it. If the task is to run on, it is thawed
+    /// before the file is synced.
     async fn run(&self, temp_file: &Path) -> Result<InstanceEvent, TransferFailure> {
         let CheckpointAction::Take { leave_running, params, deadline_ms, .. } =
             self.assigned.action
@@ -90,6 +92,7 @@ impl CheckpointJob<'_> {
         let had_locks = candidate.files.identity.sensitive_file.is_some();
         let writer =
             self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
+        // A thread plays the migration's target, and writes what it receives to the file.
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
         let writing = spawn_blocking(move || write(writer, messages, &responses));
 
@@ -103,6 +106,7 @@ impl CheckpointJob<'_> {
         let sending = OutgoingTransfer { source, id, request, cancel, candidate, stream };
         let mut sent = sending.run().await;
 
+        // Stop the writer. If it failed first, its reason is the real cause.
         if let Err(TransferFailure { cause, .. }) = &mut sent
             && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
         {
@@ -142,7 +146,7 @@ impl CheckpointJob<'_> {
         candidate: &DumpCandidate,
         params: MigrationParams,
     ) -> Result<CheckpointWriter> {
-        let base = match &self.assigned.subject.base {
+        let base_files = match &self.assigned.subject.base {
             Some(base) => ensure_chain(&self.source.checkpoints, base)
                 .await
                 .with_context(|| format!("failed to load base checkpoint {base}"))?,
@@ -152,6 +156,7 @@ impl CheckpointJob<'_> {
         let base_digest = self.assigned.subject.base.as_ref();
         let base_digest = base_digest.and_then(|base| self.source.checkpoints.digest(base));
         let demand = candidate.requirements(&self.source.machine, self.id, params)?;
+        // A restore always has copies of the files, so refuse now a task that couldn't use them.
         demand.identity.admit_copy()?;
 
         let header = CheckpointHeader {
@@ -164,10 +169,11 @@ impl CheckpointJob<'_> {
             written_by: format!("dray {}", env!("CARGO_PKG_VERSION")),
         };
         let path = path.to_owned();
-        blocking(move || create_writer(&path, &header, &base)).await
+        blocking(move || create_writer(&path, &header, &base_files)).await
     }
 
-    /// Completes the checkpoint file, syncs it to disk and renames it to its final name.
+    /// Completes the checkpoint file, syncs it to disk and renames it to its final name. `at_ms` is
+    /// when the task was frozen.
     async fn finish(
         &self,
         path: &Path,
@@ -224,6 +230,7 @@ fn write(
     done.map(|()| writer)
 }
 
+/// Writes messages up to `End`, and answers those for which the sender waits.
 fn write_all(
     writer: &mut CheckpointWriter,
     messages: &mut CheckpointMessages,

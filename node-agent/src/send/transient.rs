@@ -79,24 +79,30 @@ impl TransientBlockers {
         (waited / 10).clamp(Duration::from_millis(50), Duration::from_millis(500))
     }
 
+    /// Returns whether the task has blockers that may still pass, and fails once one has outlasted
+    /// its timeout. `waited` is the time since the task was otherwise ready to be frozen.
     fn has_blockers(
         &mut self,
         engine: MigrationEngine,
         waited: Duration,
         is_urgent: bool,
     ) -> Result<bool> {
+        // Checkpoints and the balancer's migrations don't wait for blockers.
         let Some(execs) = &self.execs else { return Ok(false) };
+        // Known blockers are rechecked only at intervals, but an all-clear must always be fresh.
         if self.found.is_empty()
             || self.checked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL)
         {
+            // The cheaper check is enough if the last one found nothing but forked children.
             let is_thorough = !self.found.iter().all(Blocker::is_passing_fork);
             self.found = self.candidate.current_blockers(is_thorough)?;
             self.found.retain(|blocker| blocks(blocker, engine));
             self.checked_at = Some(Instant::now());
         }
 
-        let since = |one: &Blocker| {
-            self.blocked_since.get(&one.timeout()).copied().unwrap_or_else(Instant::now)
+        // Blockers with the same timeout share a clock, which stops only when none of them is left.
+        let since = |blocker: &Blocker| {
+            self.blocked_since.get(&blocker.timeout()).copied().unwrap_or_else(Instant::now)
         };
         self.blocked_since =
             self.found.iter().map(|blocker| (blocker.timeout(), since(blocker))).collect();
@@ -106,6 +112,7 @@ impl TransientBlockers {
 
         let is_overdue = is_urgent
             && self.urgent_at.get_or_insert_with(Instant::now).elapsed() >= URGENT_TIMEOUT;
+        // A blocker without a timeout isn't expected to pass, and expires at once.
         let mut expired = Vec::new();
         for blocker in &self.found {
             let timeout = blocker.timeout();
@@ -120,6 +127,7 @@ impl TransientBlockers {
             execs.end_after(if is_urgent { Duration::ZERO } else { EXEC_GRACE });
         }
 
+        // Warn once, and not about a wait that ends with the first recheck.
         if waited >= RECHECK_INTERVAL && !self.is_announced {
             self.is_announced = true;
             let message = format!("the freeze is postponed: {}", summarize(&self.found));

@@ -43,14 +43,15 @@ impl FileSender {
     /// Opens all file trees of a task without sending anything.
     pub(super) fn open(transfer: &OutgoingTransfer<'_>) -> Result<FileSender> {
         let OutgoingTransfer { source, id, candidate, stream, .. } = transfer;
-        let (copied, volumes) = if stream.takes_mounts {
+        // If the target takes over the mounts, only the logs are sent.
+        let (copied_trees, volumes) = if stream.takes_mounts {
             Default::default()
         } else {
             (candidate.files.trees.as_slice(), VolumeSender::open(transfer)?)
         };
 
         let mut trees = Vec::new();
-        for tree in copied {
+        for tree in copied_trees {
             let opened = TreeSender::open(&tree.filesystem.files)?;
             let opened = if tree.keeps_inodes { opened.keeping_inodes() } else { opened };
             trees.push((archive_of(&tree.member, &tree.filesystem), opened));
@@ -60,10 +61,10 @@ impl FileSender {
         }
 
         Ok(FileSender {
-            containers: candidate.all().map(|one| one.container.clone()).collect(),
+            containers: candidate.all().map(|part| part.container.clone()).collect(),
             trees,
             volumes,
-            freezers: candidate.all().map(|one| one.spec.freezer.clone()).collect(),
+            freezers: candidate.all().map(|part| part.spec.freezer.clone()).collect(),
             outbox: stream.outbox.clone(),
             read: FileReadStats::default(),
         })
@@ -74,7 +75,7 @@ impl FileSender {
     pub(super) fn scan(&mut self) -> Result<FileMeasurement> {
         let started = Instant::now();
         let mut files = FileMeasurement::default();
-        let mut read = FileReadStats::default();
+        let mut total_read = FileReadStats::default();
         for (archive, tree) in &mut self.trees {
             let pending =
                 tree.pending().with_context(|| format!("failed to scan archive `{archive}`"))?;
@@ -84,15 +85,15 @@ impl FileSender {
             files.send_bytes = files
                 .send_bytes
                 .saturating_add(pending.new_inodes.saturating_mul(TMPFS_INODE_COST_BYTES));
-            read.bytes = read.bytes.saturating_add(tree.read_stats().bytes);
+            total_read.bytes = total_read.bytes.saturating_add(tree.read_stats().bytes);
 
-            read.took += tree.read_stats().took;
+            total_read.took += tree.read_stats().took;
         }
 
         files.send_bytes = files.send_bytes.saturating_add(self.volumes.pending()?);
-        let before = std::mem::replace(&mut self.read, read);
-        files.last_read_bytes = read.bytes.saturating_sub(before.bytes);
-        files.last_read_time = read.took.saturating_sub(before.took);
+        let previous_read = std::mem::replace(&mut self.read, total_read);
+        files.last_read_bytes = total_read.bytes.saturating_sub(previous_read.bytes);
+        files.last_read_time = total_read.took.saturating_sub(previous_read.took);
 
         Ok(FileMeasurement { scan_time: started.elapsed(), ..files })
     }
@@ -152,6 +153,8 @@ impl FileSender {
 
     /// Sends the remaining files of the frozen task, and freezes its volumes. Freezing a filesystem
     /// is slow, so this runs during the CRIU dump. `dumped` gets a message when the dump ends.
+    ///
+    /// `freezing` is set if the volumes are already being frozen, as in a pre-restore.
     pub(super) fn finish(
         mut self,
         freezing: Option<FreezingVolumes>,
@@ -174,6 +177,8 @@ impl FileSender {
         }
         self.send_frozen()?;
 
+        // No CRIU writes to the volumes in this case, so they can be completed at once. The early
+        // guards keep them frozen until `finish_volumes` has its own.
         if let Some(freezing) = freezing {
             let _guards = Handle::current().block_on(freezing)??;
             let volumes = Some(self.finish_volumes()?);

@@ -62,12 +62,14 @@ impl VolumeSender {
         let super::MigrationSource { machine, node, .. } = transfer.source;
         let assignment = node.assignment();
 
-        let mut all = Vec::new();
+        let mut tracked = Vec::new();
         for (name, local) in volumes(machine, transfer.id)? {
             if !local.image().try_exists()? {
                 continue;
             }
 
+            // If the target has the volume's replica, replication's sender already knows which
+            // blocks it lacks. Otherwise tracking starts now.
             let source = match local.dir_name().and_then(|dir| assignment.volumes.get(&dir)) {
                 Some(VolumeAction::Send { replica_dir, .. })
                     if assignment.migrates_into(replica_dir) =>
@@ -77,9 +79,10 @@ impl VolumeSender {
                 _ => local.track(node).map(unshared),
             };
 
-            all.push(Volume {
+            tracked.push(Volume {
                 source: source
                     .with_context(|| format!("failed to track writes to volume {name}"))?,
+                // A checkpoint has no target to compare with.
                 unsynced: transfer.request.migration.is_some().then(|| name.clone()),
                 archive: Archive::Blocks(name),
                 image: local.image(),
@@ -87,24 +90,29 @@ impl VolumeSender {
             });
         }
 
-        Ok(VolumeSender(all))
+        Ok(VolumeSender(tracked))
     }
 
-    /// Asks a migration's target what it already has, unless that is known.
+    /// Asks a migration's target what it already has of each volume (its baseline), so that those
+    /// blocks are skipped. Each volume is asked about only once.
     pub(super) fn resync(&mut self, stream: &MigrationStream) -> Result<()> {
         for Volume { source, image, unsynced, .. } in &mut self.0 {
             let Some(name) = unsynced.take() else { continue };
+            // If both copies have been tracked since they were last compared, their link spares the
+            // target from sending checksums.
             let link = source.link().map(|link| link.0);
             stream
                 .outbox
                 .put(OutboxItem::Control(Message::Volume(MigrateVolume { name, link })))?;
 
-            // An endless baseline must not count as progress.
-            let mut left_bytes = image.metadata()?.len();
+            // Comparing counts as progress, which restarts a stall timeout. It is capped at the
+            // image's size, so that a target can't keep the migration alive with an endless
+            // baseline.
+            let mut uncounted_bytes = image.metadata()?.len();
             source.resync(&mut chunk_reader(|| {
                 let chunk = stream.outbox.block_on(stream.baseline())??;
-                let bytes = compared_bytes(chunk.len()).min(left_bytes);
-                left_bytes -= bytes;
+                let bytes = compared_bytes(chunk.len()).min(uncounted_bytes);
+                uncounted_bytes -= bytes;
                 stream.outbox.count_compared(bytes);
                 Ok(chunk)
             }))?;
@@ -174,6 +182,7 @@ impl VolumeSender {
         }
 
         let json = serde_json::to_vec(&cache)?;
+        // The target would reject a longer list, and the migration works without one.
         if json.len() as u64 >= PAGE_CACHE_BYTES_MAX {
             return Ok(());
         }

@@ -103,7 +103,7 @@ pub(super) async fn import(
 
     let temp_file = checkpoints.store.temp_file()?;
     let mut file = create(&temp_file).map_err(rpc::internal)?;
-    let mut bytes = 0;
+    let mut received_bytes = 0;
     while let Some(request) = requests.message().await? {
         let Some(Message::Chunk(chunk)) = request.message else {
             return Err(Status::invalid_argument(
@@ -111,8 +111,8 @@ pub(super) async fn import(
             ));
         };
 
-        bytes += chunk.len() as u64;
-        if bytes > IMPORT_BYTES_MAX {
+        received_bytes += chunk.len() as u64;
+        if received_bytes > IMPORT_BYTES_MAX {
             return Err(Status::invalid_argument(format!(
                 "checkpoint file exceeds the limit of {IMPORT_BYTES_MAX} bytes"
             )));
@@ -126,10 +126,10 @@ pub(super) async fn import(
         })?;
     }
 
-    let here = checkpoints.clone();
+    let importer = checkpoints.clone();
     let adopted = checkpoints.blocking(move |_| {
         file.sync_all().path_context("sync", &temp_file)?;
-        adopt(&here, &temp_file, &name)
+        adopt(&importer, &temp_file, &name)
     });
     let response = adopted.await.map_err(rpc::invalid_argument)?;
     refresh(checkpoints).await;

@@ -44,36 +44,39 @@ pub(super) fn estimate(
     inputs: &EstimateInputs,
 ) -> MigrationEstimate {
     let EstimateInputs { params, engine, known, node_limit } = inputs;
-    let free = known.bandwidth.unwrap_or(ASSUMED_BANDWIDTH).max(1);
+    let full_bandwidth = known.bandwidth.unwrap_or(ASSUMED_BANDWIDTH).max(1);
     let limits = params.bandwidth_bytes_per_s.into_iter().chain(*node_limit);
-    let bandwidth = limits.fold(free, u64::min).max(1);
+    let bandwidth = limits.fold(full_bandwidth, u64::min).max(1);
     let memory = report.resident_bytes;
     let shared = report.shared_bytes.min(memory);
 
     // The bytes sent before the freeze, sent during the freeze, and checked for changes during the
     // freeze.
-    let (running, frozen, compared) = match (params.mode.has_precopy(), params.dirty_tracking) {
-        (true, DirtyTracking::SoftDirty | DirtyTracking::WriteProtect) => {
-            (memory.saturating_add(files_bytes), 0, shared)
-        }
-        (true, DirtyTracking::None) => (files_bytes, memory, 0),
-        (false, _) => (0, memory.saturating_add(files_bytes), 0),
-    };
+    let (precopy_bytes, frozen_bytes, compared_bytes) =
+        match (params.mode.has_precopy(), params.dirty_tracking) {
+            (true, DirtyTracking::SoftDirty | DirtyTracking::WriteProtect) => {
+                (memory.saturating_add(files_bytes), 0, shared)
+            }
+            (true, DirtyTracking::None) => (files_bytes, memory, 0),
+            (false, _) => (0, memory.saturating_add(files_bytes), 0),
+        };
 
     let time_us = |bytes, rate| micros(time(bytes, rate));
     let freeze_us = micros(known.fixed)
-        .saturating_add(time_us(frozen, free))
-        .saturating_add(time_us(compared, SHARED_MEMORY_BYTES_PER_S));
+        .saturating_add(time_us(frozen_bytes, full_bandwidth))
+        .saturating_add(time_us(compared_bytes, SHARED_MEMORY_BYTES_PER_S));
 
     MigrationEstimate {
         memory_bytes: report.resident_bytes,
         files_bytes,
+        // Unknown: the rate is measured only during a migration.
         dirty_bytes_per_second: 0,
         bandwidth_bytes_per_second: bandwidth,
-        precopy: from_us(time_us(running, bandwidth)),
+        precopy: from_us(time_us(precopy_bytes, bandwidth)),
         freeze: from_us(freeze_us),
         processes: u32::try_from(report.counts.processes).unwrap_or(u32::MAX),
         engine: v1::MigrationEngine::from(*engine).into(),
+        // The caller fills this in.
         engine_reason: String::new(),
     }
 }

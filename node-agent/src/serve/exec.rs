@@ -54,21 +54,23 @@ pub(super) async fn exec(
     }
 
     let container = chosen.running(&agent).await?;
-    let order = runtime_request(&start);
+    let command = runtime_request(&start);
     let deadlines = agent.source.execs.clone();
     let id = chosen.task.instance();
-    let begun = spawn_limited(move || container.exec(&agent.machine.runtime, &order)).await;
-    let mut exec = begun.map_err(rpc::internal)?.map_err(refused)?;
+    let started = spawn_limited(move || container.exec(&agent.machine.runtime, &command)).await;
+    let mut exec = started.map_err(rpc::internal)?.map_err(refused)?;
     let stdio = exec.take_stdio().ok_or_else(|| Status::internal("exec session has no stdio"))?;
 
     let (responses, receiver) = mpsc::channel(16);
-    let ends = CommandIo::of(stdio, start.stdin)?;
+    let command_io = CommandIo::of(stdio, start.stdin)?;
     let control = async_fd(exec.as_fd().try_clone_to_owned()?)?;
-    let input = tokio::spawn(feed(requests, ends.input, ends.terminal));
+    let input = tokio::spawn(feed(requests, command_io.input, command_io.terminal));
 
     tokio::spawn(async move {
+        // A migration of the task sets a deadline for its commands. `evicted` warns the client of
+        // that deadline, and completes once it has passed.
         let evicted = deadlines.expired(&id, |left| warn_of_migration(&responses, start.tty, left));
-        forward_until_exit(exec, (&control, &ends.outputs), &responses, evicted).await;
+        forward_until_exit(exec, (&control, &command_io.outputs), &responses, evicted).await;
         input.abort();
     });
 
@@ -142,7 +144,8 @@ fn nonblocking(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
 }
 
 /// Forwards an exec command's output and then its exit code to the client. `control` becomes
-/// readable when the command exits.
+/// readable when the command exits. If `evicted` completes before that, the command is killed so
+/// that its task can migrate.
 async fn forward_until_exit(
     mut exec: Exec,
     (control, outputs): (&AsyncFd<OwnedFd>, &[Output]),
@@ -158,7 +161,7 @@ async fn forward_until_exit(
         }
     };
 
-    let has_ended = tokio::select! {
+    let has_exited = tokio::select! {
         // Cancel-safe: output is dropped only if the client has disconnected, or gets an error.
         _ = async { tokio::join!(pumps, control.readable()) } => true,
         () = responses.closed() => false,
@@ -166,18 +169,21 @@ async fn forward_until_exit(
     };
 
     // Dropping `exec` kills the command if it is still running, and waits for its helper process.
-    let Ok(ended) = spawn_limited(move || has_ended.then(|| exec.wait())).await else { return };
-    let last = match ended {
+    let Ok(exit_result) = spawn_limited(move || has_exited.then(|| exec.wait())).await else {
+        return;
+    };
+    let final_response = match exit_result {
         Some(Ok(exit)) => Ok(ExecResponse { message: Some(ResponseMessage::ExitCode(exit.code)) }),
         Some(Err(error)) => Err(refused(error)),
         None => Err(Status::failed_precondition(
             "the command was killed because its task is migrating to another node; run it again",
         )),
     };
-    let _ = responses.send(last).await;
+    let _ = responses.send(final_response).await;
 }
 
 /// Forwards an exec command's stdout or stderr to the client, until it closes or the command exits.
+/// Returns `None` if it stops early, because the output or the client is gone.
 async fn pump(
     (fd, wrap): &Output,
     control: &AsyncFd<OwnedFd>,
@@ -185,8 +191,8 @@ async fn pump(
 ) -> Option<()> {
     let send =
         |bytes: Vec<u8>| responses.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
-    let mut over = std::pin::pin!(async {
-        let _ended = control.readable().await;
+    let mut grace_expired = std::pin::pin!(async {
+        let _exited = control.readable().await;
         tokio::time::sleep(OUTPUT_GRACE).await;
     });
 
@@ -194,16 +200,16 @@ async fn pump(
         tokio::select! {
             // Cancel-safe: a cancelled read consumes no data.
             bytes = fd.async_io(Interest::READABLE, read) => send(bytes.ok()?).await.ok()?,
-            () = &mut over => break,
+            () = &mut grace_expired => break,
         }
     }
 
     // With a slow client, the pipe may still hold the command's output. Anything beyond the pipe's
     // capacity is from other processes.
-    let mut left = rustix::pipe::fcntl_getpipe_size(fd).unwrap_or(TERMINAL_BYTES_MAX);
-    while left > 0 {
+    let mut bytes_left = rustix::pipe::fcntl_getpipe_size(fd).unwrap_or(TERMINAL_BYTES_MAX);
+    while bytes_left > 0 {
         let bytes = read(fd.get_ref()).ok()?;
-        left = left.saturating_sub(bytes.len());
+        bytes_left = bytes_left.saturating_sub(bytes.len());
         send(bytes).await.ok()?;
     }
 

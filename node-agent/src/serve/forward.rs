@@ -62,7 +62,7 @@ async fn connect(agent: &AgentService, task: &TaskId, port: u16) -> io::Result<T
     match connected.map_err(|_| io::Error::from(ErrorKind::TimedOut))? {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
             let id = assigned.instance();
-            let within = agent.machine.blocking(move |machine| {
+            let via_localhost = agent.machine.blocking(move |machine| {
                 let (container, _) = live(machine, &id)?;
                 let init = container.init()?.context("container has no running process")?;
                 let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -73,7 +73,8 @@ async fn connect(agent: &AgentService, task: &TaskId, port: u16) -> io::Result<T
                 Ok(stream)
             });
 
-            within.await.map_or(Err(error), TcpStream::from_std)
+            // If the fallback fails too, report the original refusal.
+            via_localhost.await.map_or(Err(error), TcpStream::from_std)
         }
         connected => connected,
     }

@@ -38,9 +38,10 @@ pub(super) async fn import(
     });
     let reader = SyncIoBridge::new(StreamReader::new(chunks));
 
-    let here = images.clone();
-    let imported = blocking(move || import_archive(&here, reader, reference)).await;
+    let importer = images.clone();
+    let imported = blocking(move || import_archive(&importer, reader, reference)).await;
     images::refresh(images).await;
+    // A failed import may have left blobs and layers that no image references.
     if imported.is_err() {
         images::collect_garbage(images).await;
     }
@@ -77,6 +78,7 @@ fn import_archive(
     let mut archive = tempfile::tempfile_in(&machine.config.data_dir)
         .context("failed to create a temporary file for the archive")?;
     let max_bytes = machine.limits.image.max_bytes;
+    // Read one byte more than the limit, to detect an archive that exceeds it.
     let mut reader = machine.limits.reserve.guard(reader).take(max_bytes.saturating_add(1));
     let bytes = std::io::copy(&mut reader, &mut archive)?;
     ensure!(
@@ -87,7 +89,7 @@ fn import_archive(
 
     let options =
         ImportOptions { reference: reference.clone(), max_bytes, ..ImportOptions::default() };
-    let before: BTreeSet<ImageReference> =
+    let already_stored: BTreeSet<ImageReference> =
         store.list()?.iter().map(|(name, digest)| name.pinned(digest)).collect();
 
     let imported = match store.import(&archive, &options) {
@@ -103,13 +105,15 @@ fn import_archive(
 
     let pinned =
         |ImportedImage { reference, image }: &ImportedImage| reference.pinned(&image.manifest);
+    // If one image is unusable, undo the whole import, but keep what the node had before it.
     if let Err(error) = imported.iter().try_for_each(|image| check(machine, image)) {
-        for image in imported.iter().filter(|image| !before.contains(&pinned(image))) {
+        for image in imported.iter().filter(|image| !already_stored.contains(&pinned(image))) {
             store.remove(&image.reference, &image.image.manifest)?;
         }
         return Err(error);
     }
 
+    // Protect the images from removal until the scheduler has assigned them to this node.
     for image in imported.iter() {
         images.pending_imports.insert(pinned(image).to_string());
     }

@@ -40,7 +40,7 @@ pub(super) async fn logs(
     let task: TaskId = request.task.parse().map_err(rpc::invalid_argument)?;
     let id = instance(&agent, &task)?;
     let member = super::find_container(&agent, &id, &request.container)?;
-    let present = log_dir(&agent.machine, &member);
+    let current = log_dir(&agent.machine, &member);
     let previous = previous_log_dir(&agent.machine, &member);
 
     if request.previous && !previous.is_dir() {
@@ -49,9 +49,10 @@ pub(super) async fn logs(
         )));
     }
 
-    // Between two runs, the most recent log is the previous run's.
+    // Between two runs there is no current log, and the most recent one is the previous run's. A
+    // client that follows the log waits for the next run instead.
     let dir =
-        if request.previous || !(request.follow || present.is_dir()) { previous } else { present };
+        if request.previous || !(request.follow || current.is_dir()) { previous } else { current };
     let (responses, stream) = mpsc::channel(2);
     tokio::spawn(async move {
         if let Err(error) =
@@ -83,31 +84,36 @@ fn instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
 /// Whether a container may still write to its log on this node. False once it has migrated away, or
 /// has exited and won't restart.
 fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
+    // This is a sidecar that must not run again.
     if member.is_complete(&agent.machine) {
         return false;
     }
 
     let id = &member.instance;
-    let restart = agent.node.assignment().task(id).map(|task| task.template.restart.clone());
+    let restart_policy = agent.node.assignment().task(id).map(|task| task.template.restart.clone());
     let state = agent.machine.last_state(member).ok().flatten();
-    let runs =
+    let is_running =
         state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
+    // A sidecar or init container has this record if it has exited while the task runs on.
     let finished = member.finished(&agent.machine);
-    let restarts = finished.as_ref().is_some_and(|finished| finished.restart.is_some());
+    let is_restart_pending = finished.as_ref().is_some_and(|finished| finished.restart.is_some());
 
     let own_exit = match state.and_then(|state| state.exit) {
         Some(exit) => Some(model_exit(&exit)),
-        None => finished.map(|one| one.exit),
+        None => finished.map(|finished| finished.exit),
     };
-    // If an init container failed, the other containers never start.
+    // A container that isn't running shares the task's fate. For example, if an init container
+    // failed, the other containers never start.
     let exit = match exit_cause(&agent.machine, id) {
-        Some(cause) if !runs => Some(cause.exit),
+        Some(cause) if !is_running => Some(cause.exit),
         _ => own_exit,
     };
 
-    let Some(restart) = restart else { return false };
+    // The policy is `None` if the task is no longer assigned to this node.
+    let Some(restart_policy) = restart_policy else { return false };
     let is_unhealthy = task_health(&agent.machine, id).is_unhealthy();
-    restarts || exit.is_none_or(|exit| should_restart(&restart, &exit, is_unhealthy))
+    is_restart_pending
+        || exit.is_none_or(|exit| should_restart(&restart_policy, &exit, is_unhealthy))
 }
 
 /// Sends the requested log lines. When following, continues for as long as `may_grow` returns true.
@@ -139,9 +145,9 @@ async fn send(
     out.respond(LogsResponse { lines: Vec::new(), cursor: out.read }).await?;
     while request.follow && !responses.is_closed() {
         // Check before reading: if the log can't grow any more, this read gets all of it.
-        let is_last = !spawn_limited(may_grow.clone()).await?;
+        let is_last_read = !spawn_limited(may_grow.clone()).await?;
         log = out.catch_up(log, u64::MAX).await?;
-        if is_last {
+        if is_last_read {
             break;
         }
         tokio::time::sleep(FOLLOW_POLL_INTERVAL).await;

@@ -52,12 +52,14 @@ impl From<CommandEnd> for Outcome {
 }
 
 /// Starts the request's command unless that has been done, and returns its outcome once it has one.
+/// The scheduler repeats the request until then.
 pub(super) fn run_command(
     machine: &Machine,
     request: &RunCommandRequest,
 ) -> Result<RunCommandResponse> {
     let config = &machine.config.maintenance;
     let command = match request.command.as_ref().context("the request has no command")? {
+        // The machine has rebooted already, so the command must not run again.
         Command::RebootFrom(boot_id) if *boot_id != machine.about.boot_id => {
             return Ok(RunCommandResponse::default());
         }
@@ -74,7 +76,8 @@ pub(super) fn run_command(
     let dir = machine.config.data_dir.join("maintenance");
     private_dir(&dir)?;
     let is_reboot = matches!(request.command, Some(Command::RebootFrom(_)));
-    // A reboot command that has succeeded without a reboot is worth repeating.
+    // A job that has succeeded never runs again. A reboot command that has succeeded without a
+    // reboot is worth repeating, so each of its attempts is a job of its own.
     let job = if is_reboot {
         format!("{}-reboot{}", request.started_ms, request.attempt)
     } else {
@@ -83,13 +86,16 @@ pub(super) fn run_command(
     let end = ensure_started(&dir, (&job, request.attempt), command, machine.config.name.as_str())?;
 
     let outcome = match end {
-        // A shutdown may end the command that has begun it.
+        // A reboot command may be killed by the shutdown that it has started, which is no failure.
         Some(CommandEnd::Interrupted { .. }) if is_reboot => None,
         end => end.map(Outcome::from),
     };
     Ok(RunCommandResponse { outcome })
 }
 
+/// Starts `command` for this attempt of `job`, unless the attempt has started before or any attempt
+/// of the job has succeeded. Returns how the command ended, or `None` while it or another command
+/// is running.
 fn ensure_started(
     dir: &Path,
     (job, attempt): (&str, u64),
@@ -112,11 +118,13 @@ fn ensure_started(
         return Ok(Some(CommandEnd::Succeeded));
     }
 
+    // The log is created first, so it records that this attempt has started.
     if !log.exists() {
         File::create(&log).and_then(|file| file.sync_all()).path_context("create", &log)?;
         let mut shell = std::process::Command::new("sh");
         shell.args(["-c", WRAPPER, command]).arg(base).env("DRAY_NODE", node).process_group(0);
 
+        // The shell inherits the lock as its stdin, and so holds it even if the agent restarts.
         let mut child = shell
             .stdin(lock)
             .stdout(Stdio::null())
@@ -128,6 +136,7 @@ fn ensure_started(
         return Ok(None);
     }
 
+    // The attempt has started, is over, and hasn't succeeded.
     let output = String::from_utf8_lossy(&fs::read(&log).path_context("read", &log)?).into_owned();
     let lines: Vec<&str> = output.lines().collect();
     let tail: String = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..]
@@ -138,6 +147,8 @@ fn ensure_started(
     let output = format!("its output is in {}{tail}", log.display());
     Ok(Some(match exit_code(&status) {
         Some(code @ 1..128) => CommandEnd::Failed { code, output },
+        // A shell reports death by a signal as 128 or more. Without an exit code, the wrapper
+        // itself was killed.
         Some(_) | None => CommandEnd::Interrupted { output },
     }))
 }

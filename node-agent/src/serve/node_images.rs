@@ -149,21 +149,25 @@ fn stream_progress<F>(
 where
     F: Future<Output = Result<wire::StoredImage>> + Send + 'static,
 {
-    let (answers, stream) = mpsc::channel(16);
+    let (responses, stream) = mpsc::channel(16);
     let progress = ProgressTracker::default();
     let mut work = Box::pin(work(progress.clone()));
     tokio::spawn(async move {
         loop {
-            let ended = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await.ok();
-            let is_last = ended.is_some();
+            // A timeout doesn't cancel the work. It only means that a progress event is due.
+            let outcome = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await.ok();
+            let is_last = outcome.is_some();
             let notes = progress.take_notes().into_iter().map(Event::Note);
-            let end = ended.map(|ended| ended.map(Event::Done).map_err(refused));
-            let all: Vec<_> =
-                notes.chain([Event::Progress(progress.snapshot())]).map(Ok).chain(end).collect();
+            let final_event = outcome.map(|outcome| outcome.map(Event::Done).map_err(refused));
+            let events: Vec<_> = notes
+                .chain([Event::Progress(progress.snapshot())])
+                .map(Ok)
+                .chain(final_event)
+                .collect();
 
-            for update in all {
-                if answers
-                    .send(update.map(|update| wire::NodeImageEvent { event: Some(update) }))
+            for event in events {
+                if responses
+                    .send(event.map(|event| wire::NodeImageEvent { event: Some(event) }))
                     .await
                     .is_err()
                 {

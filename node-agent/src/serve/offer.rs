@@ -42,6 +42,8 @@ pub(super) async fn handle_offer(
         .map_err(rpc::internal)
 }
 
+/// The target's side of the check: reports which of a task's requirements this node doesn't meet,
+/// and what the source needs to know to send the task here.
 fn offer(
     machine: &Machine,
     assignment: &Assignment,
@@ -57,13 +59,17 @@ fn offer(
         ..OfferResponse::default()
     };
 
+    // If this node takes over the source's mounts, the files keep their device and inode numbers,
+    // which is all that the rest is about.
     if mounts_to_take(machine, &demand.identity)?.is_some() {
         return Ok(OfferResponse { takes_mounts: true, ..offer });
     }
 
-    let known = machine.images.inode_checksums()?;
+    // Layers are identified by a checksum of their inode numbers. The source must list those
+    // numbers for each layer that this node has no match for.
+    let local_layers = machine.images.inode_checksums()?;
     let layers = demand.identity.containers.values().flat_map(|container| &container.layers);
-    offer.unknown_layers = layers.filter(|layer| !known.contains(layer)).copied().collect();
+    offer.unknown_layers = layers.filter(|layer| !local_layers.contains(layer)).copied().collect();
 
     match demand.identity.admit_migration(why_devices_change(machine, &demand.identity)?) {
         Ok(None) => {}

@@ -32,15 +32,16 @@ pub(super) async fn preflight(
 
     let machine = &source.machine;
     // Hold the probe lock, or the inspection would find an exec probe's process in the container.
-    let turn = probe_locks.lock(&id).await;
+    let probe_guard = probe_locks.lock(&id).await;
     let assignment = source.node.assignment();
     let inspection = machine
         .blocking_for(&id, move |machine, id| inspect(machine, &assignment, id, params))
         .await;
-    drop(turn);
+    drop(probe_guard);
 
     let inspection =
         inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+    // Collect the findings: first this node's, then the target's.
     let counts = &inspection.report.counts;
     let long_freeze =
         source.history.check_freeze(&task, counts, params.predicted_freeze_limit_ms());
@@ -61,10 +62,11 @@ pub(super) async fn preflight(
         findings.push(offer::finding(Severity::Blocker, "Engine", format!("{cause}: {USE_AUTO}")));
     }
 
-    let (unmet, stored_bytes) =
+    let (target_findings, bytes_on_target) =
         offer::query_target(machine, &target, &request.target_address, &inspection).await;
-    findings.extend(unmet);
+    findings.extend(target_findings);
     if findings.iter().any(|finding| finding.severity() == Severity::Blocker) {
+        // Bring the task's next periodic preflight check forward.
         source.rechecks.put(&id, ());
     }
 
@@ -72,6 +74,7 @@ pub(super) async fn preflight(
         findings.push(postcopy_warning(params));
     }
 
+    // Estimate the cost.
     let known = PastCosts {
         bandwidth: source.history.bandwidth(&target),
         fixed: source.history.freeze_time(&task, inspection.engine, counts),
@@ -79,7 +82,7 @@ pub(super) async fn preflight(
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
     let inputs = cost::EstimateInputs { params, engine: inspection.engine, known, node_limit };
 
-    let files_bytes = inspection.demand.needs.disk_bytes.saturating_sub(stored_bytes);
+    let files_bytes = inspection.demand.needs.disk_bytes.saturating_sub(bytes_on_target);
     let mut estimate = cost::estimate(&inspection.report, files_bytes, &inputs);
     estimate.engine_reason = inspection.unsupported.unwrap_or_default();
 

@@ -116,9 +116,10 @@ pub(crate) async fn run_reconciler(images: Images) {
         let (surplus, wanted): (Vec<_>, Vec<_>) =
             assigned.into_iter().partition(|image| image.unused);
         let mut needs_retry = false;
-        let known: BTreeSet<_> =
+        // An import no longer needs protection from removal once it is assigned to this node.
+        let wanted_names: BTreeSet<_> =
             wanted.iter().map(|image| pinned(&image.reference, &image.digest)).collect();
-        images.pending_imports.prune(|image| known.contains(image));
+        images.pending_imports.prune(|image| wanted_names.contains(image));
 
         for image in wanted.into_iter().filter(|image| !is_listed(&images, image)) {
             if let Err(error) = ensure(&images, &image).await {
@@ -128,6 +129,8 @@ pub(crate) async fn run_reconciler(images: Images) {
             }
         }
 
+        // Fetching takes time, so check that each image is still unused. One that has just been
+        // imported again is spared for now.
         for image in surplus.iter().filter(|image| is_surplus(&images, image)) {
             if images.pending_imports.all().contains(&image.reference) {
                 needs_retry = true;
@@ -227,6 +230,7 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
         return Ok(digest);
     }
 
+    // Only one caller fetches an image at a time. The others wait here, and then find it present.
     let fetching = images.fetching(&digest);
     let _guard = fetching.permit.acquire().await?;
     if is_present(images, &reference, &digest).await? {
@@ -236,6 +240,7 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
         return Ok(digest);
     }
 
+    // The leader names no holders if it believes that this node has the image, so correct it.
     if image.holders.is_empty() {
         report_missing(images, &reference, &digest);
     }

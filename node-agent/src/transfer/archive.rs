@@ -161,6 +161,7 @@ impl std::str::FromStr for Archive {
             Some(("tmpfs", path)) => Ok(Archive::Tmpfs(path.into())),
             Some(("blocks", name)) => Ok(Archive::Blocks(name.into())),
             Some(("container", rest)) => match rest.split_once(':') {
+                // Sidecars don't nest. Refusing that also bounds the recursion.
                 Some((sidecar, part)) if !part.starts_with("container:") => {
                     Ok(part.parse::<Archive>()?.for_container(Some(sidecar)))
                 }

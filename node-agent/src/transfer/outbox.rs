@@ -252,12 +252,13 @@ fn spawn_encoder(
     first: MigrateRequest,
     sent: Arc<Counters>,
     pacer: Pacer,
-    choice: AdaptiveCompression,
+    compression: AdaptiveCompression,
 ) -> (mpsc::Sender<OutboxItem>, impl Stream<Item = MigrateRequest> + use<>) {
     let (items, queue) = mpsc::channel(ENCODER_QUEUE_CAPACITY);
     let (messages, stream) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    let memory = choice.clone();
-    let archives = choice;
+    // Memory pages and archives each adapt their own copy of the compression state.
+    let memory = compression.clone();
+    let archives = compression;
     let counters = sent.clone();
 
     let encoder = Encoder {

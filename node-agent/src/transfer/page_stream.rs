@@ -52,7 +52,8 @@ pub(crate) struct PageStreamReader<R = Connection> {
 }
 
 impl PageStreamWriter {
-    /// Shares the bandwidth limit, the counters and the cancellation of `outbox`.
+    /// Connects to the migration's target, and sends the migration's ID. The stream shares the
+    /// bandwidth limit, the counters and the cancellation of `outbox`.
     pub(crate) fn open(
         credentials: &Credentials,
         migration: &MigrationAssignment,

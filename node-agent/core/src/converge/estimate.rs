@@ -157,24 +157,25 @@ impl Rates {
         let bandwidth = self.limited(limit);
         let files = &measured.files;
         let memory = time(measured.memory_bytes, bandwidth).min(measured.memory_time_max());
-        let files = files
+        let files_time = files
             .scan_time
             .saturating_add(time(files.read_bytes, self.read_rate))
             .saturating_add(time(files.send_bytes, bandwidth));
 
-        let is_first = measured.dirtied_in.is_zero();
+        let is_first_round = measured.dirtied_in.is_zero();
         FreezeEstimate {
-            freeze: measured.fixed.saturating_add(memory).saturating_add(files),
+            freeze: measured.fixed.saturating_add(memory).saturating_add(files_time),
             fixed: measured.fixed,
             memory,
-            files,
+            files: files_time,
             bandwidth,
             read_rate: self.read_rate,
-            dirty_rate: if is_first {
+            dirty_rate: if is_first_round {
                 0
             } else {
                 rate(measured.pending_bytes(), measured.dirtied_in)
             },
+            // Unthrottled. The controller fills in the actual quota.
             throttle_permille: 1000,
         }
     }

@@ -24,13 +24,15 @@ pub(super) fn stuck(
     format!("throttling the task did not help; {}", explain(budget, measured, estimate, ""))
 }
 
+/// Says by how much the freeze would miss its budget, whether files or memory dominate it, and what
+/// would help. `or_timeout` is appended to the settings that the user is advised to raise.
 fn explain(
     budget: Duration,
     measured: &RoundMeasurement,
     estimate: &FreezeEstimate,
     or_timeout: &str,
 ) -> String {
-    let (most, help) = if estimate.is_mostly_files() {
+    let (main_cost, advice) = if estimate.is_mostly_files() {
         (
             format!(
                 "files: {} possibly changed, to read at {}/s, with {} to send at {}/s",
@@ -60,7 +62,7 @@ fn explain(
 
     format!(
         "not converged in {}: the freeze would take {} ({} of it fixed), but the budget is {}; \
-         most of it is for {most}; {help}{or_timeout}, reduce the load, or force the freeze \
+         most of it is for {main_cost}; {advice}{or_timeout}, reduce the load, or force the freeze \
          (--on-timeout force)",
         span(measured.elapsed),
         span(estimate.freeze),

@@ -40,11 +40,12 @@ impl ImageArchive {
     pub(crate) fn read(reader: impl Read, staging: &mut Staging<'_>) -> Result<Self, ImportError> {
         let (_, reader) = decompress(reader).map_err(ImportError::Archive)?;
         let mut items = BTreeMap::new();
-        let mut seen = 0;
+        let mut entry_count = 0;
         each_entry(reader, u64::MAX, ImportError::Archive, |entry, _| {
             let path = clean_path(&String::from_utf8_lossy(&entry.path_bytes()));
-            seen += 1;
-            if seen > MAX_ARCHIVE_ENTRIES
+            entry_count += 1;
+            // Reject a plain root file system tar early, instead of staging all of its files.
+            if entry_count > MAX_ARCHIVE_ENTRIES
                 || ROOT_DIRECTORIES.iter().any(|dir| Path::new(&path).starts_with(dir))
             {
                 return Err(ImportError::NotAnImage);
@@ -97,6 +98,8 @@ pub(crate) fn parse_document<T: DeserializeOwned>(
         .map_err(|cause| ImportError::Document { path: path.to_owned(), cause })
 }
 
+/// Copies a regular file to the staging directory, or resolves a link's target within the archive.
+/// Returns `None` for any other entry, such as a directory.
 fn stage_entry(
     path: &str,
     entry: &mut Entry<'_, impl Read>,

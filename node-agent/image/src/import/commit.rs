@@ -41,21 +41,23 @@ impl ImageStore {
     ) -> Result<ImportedImage, ImportError> {
         let mut staging = Staging::begin(self, ImportOptions::default().max_bytes)
             .map_err(ImportError::Staging)?;
-        let mut plain = HashingReader::new(layer);
+        // The layer is stored compressed, but the config lists the digest of the uncompressed tar.
+        let mut uncompressed = HashingReader::new(layer);
         let layer = staging
-            .add(GzEncoder::new(&mut plain, flate2::Compression::fast()))
+            .add(GzEncoder::new(&mut uncompressed, flate2::Compression::fast()))
             .map_err(ImportError::Archive)?;
-        let old = staging.open(&base.config_blob.digest).map_err(ImportError::Staging)?;
+        let base_config = staging.open(&base.config_blob.digest).map_err(ImportError::Staging)?;
         let mut configuration =
-            serde_json::from_reader(std::io::BufReader::new(old)).map_err(|cause| {
+            serde_json::from_reader(std::io::BufReader::new(base_config)).map_err(|cause| {
                 ImportError::Document { path: base.config_blob.digest.to_string(), cause }
             })?;
-        add_layer(&mut configuration, &plain.finish().0, commit);
+        add_layer(&mut configuration, &uncompressed.finish().0, commit);
 
         let config = stage_json(&configuration, &mut staging)?;
         let layers: Vec<_> =
-            base.layers.iter().map(|old| old.blob.clone()).chain([layer]).collect();
+            base.layers.iter().map(|base_layer| base_layer.blob.clone()).chain([layer]).collect();
         let manifest = docker::write_manifest(&config, &layers, &mut staging)?;
+        // `publish` returns one image for each name that it is given.
         Ok(self
             .publish(staging, vec![(commit.reference.clone(), manifest)], &base.architecture)?
             .remove(0))

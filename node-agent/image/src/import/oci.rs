@@ -35,6 +35,7 @@ pub(super) fn find_images(
     let mut candidates = Vec::new();
     for descriptor in &index.manifests {
         let Some((manifest, config)) = reader.resolve(descriptor, 0)? else { continue };
+        // Prefer the names in Docker's `manifest.json`, if any, to the index's annotations.
         let names = docker_names.get(&config).cloned().unwrap_or_else(|| names(descriptor));
         candidates.push(Candidate { manifest, names });
     }
@@ -113,14 +114,14 @@ impl Reader<'_> {
     /// Finds a blob, and checks that it has the given digest and size.
     fn verified(&self, digest: &Digest, size: Option<u64>) -> Result<Blob, ImportError> {
         let path = blob_path(digest);
-        let known = self
+        let staged_or_stored = self
             .staging
             .find(digest)
             .map_err(|cause| ImportError::Entry { entry: path.clone(), cause })?;
 
         // Prefer the archive's copy, so that a corrupt archive is rejected even by a node that
         // already has the blob.
-        let blob = self.archive.find(&path).or(known);
+        let blob = self.archive.find(&path).or(staged_or_stored);
         let blob = blob.ok_or(ImportError::Missing { path: path.clone() })?;
         if blob.digest != *digest {
             return Err(ImportError::WrongDigest { entry: path, actual: blob.digest });

@@ -33,15 +33,17 @@ impl ImageFiles<'_> {
         })
     }
 
+    /// Writes the image's directory `from` as a tar, with its layers merged as overlayfs would.
+    /// Devices, FIFOs and sockets are left out.
     fn pack(&self, from: &Path, to: impl Write) -> io::Result<()> {
         let mut archive = tar::Builder::new(to);
         archive.follow_symlinks(false);
-        let mut left = vec![PathBuf::from(".")];
-        while let Some(path) = left.pop() {
+        let mut pending = vec![PathBuf::from(".")];
+        while let Some(path) = pending.pop() {
             let sources = self.sources(&from.join(&path));
-            // A higher layer deleted the file.
-            let Some(top) = sources.first() else { continue };
-            let kind = top.symlink_metadata()?.file_type();
+            // Without a source, a higher layer has deleted the file.
+            let Some(topmost) = sources.first() else { continue };
+            let kind = topmost.symlink_metadata()?.file_type();
             if kind.is_dir() {
                 let mut children = BTreeSet::new();
                 for dir in &sources {
@@ -49,11 +51,11 @@ impl ImageFiles<'_> {
                         children.insert(path.join(entry?.file_name()));
                     }
                 }
-                left.extend(children);
+                pending.extend(children);
             }
 
             if kind.is_dir() || kind.is_file() || kind.is_symlink() {
-                archive.append_path_with_name(top, &path)?;
+                archive.append_path_with_name(topmost, &path)?;
             }
         }
 

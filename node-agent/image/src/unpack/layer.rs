@@ -49,14 +49,17 @@ struct Unpacker {
 }
 
 impl Unpacker {
+    /// Unpacks one tar entry, which is an opaque marker, a whiteout or a file. `headers` holds the
+    /// entry's raw tar headers.
     fn apply<R: Read>(
         &mut self,
         entry: &mut Entry<'_, R>,
         headers: &[u8],
     ) -> Result<(), EntryError> {
         let records = PaxRecords::from_headers(headers).map_err(EntryError::Header)?;
-        let recorded = records.get("GNU.sparse.name").or_else(|| records.get("path"));
-        let path = relative_path(recorded.unwrap_or(&entry.path_bytes()))?;
+        // A sparse file's header may have a placeholder path, with the real one in a pax record.
+        let pax_path = records.get("GNU.sparse.name").or_else(|| records.get("path"));
+        let path = relative_path(pax_path.unwrap_or(&entry.path_bytes()))?;
         let name = path.file_name().unwrap_or_default().as_bytes();
         if name == OPAQUE_MARK {
             let location =
@@ -72,7 +75,7 @@ impl Unpacker {
         }
 
         match name.strip_prefix(WHITEOUT_PREFIX) {
-            Some(hidden) => self.apply_whiteout(&path, hidden),
+            Some(hidden_name) => self.apply_whiteout(&path, hidden_name),
             None => self.create(&path, entry, &records),
         }
     }
@@ -86,6 +89,8 @@ impl Unpacker {
         self.tree.whiteout(&location).map_err(io_error("create the whiteout"))
     }
 
+    /// Creates the file that a tar entry describes at `path`, with its owner, mode, xattrs and
+    /// time.
     fn create<R: Read>(
         &mut self,
         path: &Path,
@@ -128,27 +133,33 @@ impl Unpacker {
         location.set_time(metadata.modified).map_err(io_error("set the modification time"))
     }
 
+    /// Writes a regular file, preserving holes, and counts it against the layer's size limit.
     fn write_file<R: Read>(
         &mut self,
         location: &TreeLocation,
-        expected: u64,
+        expected_bytes: u64,
         entry: &mut Entry<'_, R>,
         records: &PaxRecords<'_>,
     ) -> Result<(), EntryError> {
         let mut file = self.tree.file(location).map_err(io_error("create the file"))?;
-        let has_holes = entry.header().entry_type().is_gnu_sparse();
+        let is_old_gnu_sparse = entry.header().entry_type().is_gnu_sparse();
         let mut content = LimitedReader::new(entry, self.bytes_left);
         let written = match sparse::pax_size(records) {
-            Some(size) => {
-                sparse::write_segments(&mut content, records, size, &mut file).map(|()| expected)
-            }
-            None if has_holes => sparse::write_without_zeros(&mut content, &file),
+            // `size` includes the holes, and `expected_bytes` doesn't. `write_segments` detects
+            // truncation itself.
+            Some(size) => sparse::write_segments(&mut content, records, size, &mut file)
+                .map(|()| expected_bytes),
+            None if is_old_gnu_sparse => sparse::write_without_zeros(&mut content, &file),
             None => io::copy(&mut content, &mut file),
         };
         let actual = written.map_err(io_error("write the file"))?;
         self.bytes_left = self.bytes_left.saturating_sub(actual);
 
-        if actual == expected { Ok(()) } else { Err(EntryError::Truncated { expected, actual }) }
+        if actual == expected_bytes {
+            Ok(())
+        } else {
+            Err(EntryError::Truncated { expected: expected_bytes, actual })
+        }
     }
 
     fn link(&mut self, location: &TreeLocation, target: &Path) -> Result<(), EntryError> {

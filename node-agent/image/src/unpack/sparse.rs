@@ -33,12 +33,13 @@ pub(super) fn write_segments(
         Some(_) => return Err(malformed()),
     };
 
-    let mut end = 0;
-    for part in map.chunks(2) {
-        let &[offset, length] = part else { return Err(malformed()) };
-        end = offset
+    // The map alternates offsets and lengths. Segments must ascend, and lie within the file.
+    let mut previous_end = 0;
+    for segment in map.chunks(2) {
+        let &[offset, length] = segment else { return Err(malformed()) };
+        previous_end = offset
             .checked_add(length)
-            .filter(|to| offset >= end && *to <= size)
+            .filter(|end| offset >= previous_end && *end <= size)
             .ok_or_else(malformed)?;
         file.seek(SeekFrom::Start(offset))?;
 
@@ -94,6 +95,8 @@ fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
 
             numbers.push(number(&line).ok_or_else(malformed)?);
             line.clear();
+            // The map is complete once two numbers per segment follow the count in `numbers[0]`.
+            // The rest of the block is padding.
             if numbers.len() as u64 > numbers[0].saturating_mul(2) {
                 return Ok(numbers.split_off(1));
             }

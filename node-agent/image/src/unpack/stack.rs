@@ -48,28 +48,34 @@ impl ImageStore {
         Ok(layers)
     }
 
+    /// Builds the image's synthetic top layer of implied directories, unless it exists. The layer
+    /// is named after the image's manifest.
     fn ensure_implied(
         &self,
         layers: &[PathBuf],
-        name: &Digest,
+        manifest_digest: &Digest,
         limits: &UnpackLimits,
     ) -> io::Result<()> {
-        let top = self.layer_path(name);
-        if top.is_dir() {
+        let layer_dir = self.layer_path(manifest_digest);
+        if layer_dir.is_dir() {
             return Ok(());
         }
 
+        // The shared lock holds off garbage collection. The exclusive one lets only one caller
+        // build the layer, so the others must check again once they have it.
         let _shared = self.lock_shared()?;
-        let lock =
-            self.tmp_dir().join(top.file_name().unwrap_or_default()).with_extension("implied");
+        let lock = self
+            .tmp_dir()
+            .join(layer_dir.file_name().unwrap_or_default())
+            .with_extension("implied");
         let _exclusive = durable::lock_exclusive(&lock)?;
-        if top.is_dir() {
+        if layer_dir.is_dir() {
             return Ok(());
         }
 
-        let new = self.new_layer(name, limits)?;
-        write_implied(layers, LayerTree::new(&new.root())?)?;
-        new.publish()
+        let new_layer = self.new_layer(manifest_digest, limits)?;
+        write_implied(layers, LayerTree::new(&new_layer.root())?)?;
+        new_layer.publish()
     }
 }
 
@@ -105,19 +111,24 @@ fn dedup_layers(layers: &[PathBuf]) -> Vec<PathBuf> {
     layers.iter().enumerate().filter(is_last).map(|(_, layer)| layer.clone()).collect()
 }
 
+/// Creates the implied directories of `layers` in `tree`. Each gets its metadata from the topmost
+/// layer that has a tar entry for it, or else from the topmost layer that has it at all.
 fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
     let mut created = Vec::new();
     for path in implied_directories(layers)? {
         let sources = ImageFiles::new(layers).sources(&path);
-        let listed = sources.iter().find(|source| !is_marked(source, IMPLIED)).or(sources.first());
+        let template =
+            sources.iter().find(|source| !is_marked(source, IMPLIED)).or(sources.first());
         // A higher layer may have removed or replaced the directory.
-        let Some(listed) = listed.filter(|listed| !listed.is_symlink() && listed.is_dir()) else {
+        let Some(template) =
+            template.filter(|template| !template.is_symlink() && template.is_dir())
+        else {
             continue;
         };
         let location = tree.locate(&path)?;
         tree.directory(&location)?;
 
-        created.push((path, directory_metadata(listed)?));
+        created.push((path, directory_metadata(template)?));
     }
 
     // Set metadata last: creating a directory would inherit its parent's ACL and change its

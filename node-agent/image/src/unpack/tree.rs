@@ -110,6 +110,8 @@ impl LayerTree {
         Err(Errno::AGAIN.into())
     }
 
+    /// Opens the directory `path`, first creating any missing components like `mkdir -p`. Marks
+    /// those as implied, and the layer's root as having implied directories.
     fn ensure_directories(&mut self, path: &Path) -> io::Result<OwnedFd> {
         match self.resolve(path) {
             // `NotADirectory` can mean that a whiteout is in the way of an implied directory.
@@ -330,6 +332,7 @@ impl TreeLocation {
         let gid = Gid::from_raw(metadata.gid);
         chownat(&*self.parent, &self.name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
 
+        // A symlink has no mode of its own, and `chmodat` would follow it.
         if !is_symlink {
             let mode = Mode::from_raw_mode(RawMode::from(metadata.mode));
             chmodat(&*self.parent, &self.name, mode, AtFlags::empty())?;

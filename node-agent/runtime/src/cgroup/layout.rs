@@ -59,6 +59,8 @@ impl CgroupRoot {
             return Err(LayoutError::NoFreezer);
         }
 
+        // An absolute path starts at each hierarchy's root, which then stands in for the caller's
+        // own cgroup.
         if path.is_absolute() {
             for hierarchy in own.hierarchies.iter_mut() {
                 hierarchy.dir = hierarchy.mount_point.clone();
@@ -66,8 +68,8 @@ impl CgroupRoot {
         }
 
         let relative = path.strip_prefix("/").unwrap_or(path);
-        let plain = |part: Component<'_>| matches!(part, Component::Normal(_));
-        if relative.as_os_str().is_empty() || !relative.components().all(plain) {
+        let is_plain = |part: Component<'_>| matches!(part, Component::Normal(_));
+        if relative.as_os_str().is_empty() || !relative.components().all(is_plain) {
             return Err(LayoutError::BadPath { path: path.to_owned() });
         }
 
@@ -192,7 +194,8 @@ fn own_cgroup(
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
     for mount in mounts(mountinfo) {
         let options = || mount.super_options.split(',');
-        // `key` is a name by which `/proc/self/cgroup` lists the hierarchy.
+        // `key` is a name by which `/proc/self/cgroup` lists the hierarchy: any of its controllers
+        // for v1, and the empty string for v2.
         let (version, mut controllers, key) = match mount.fs_type {
             "cgroup" => {
                 let key =
@@ -213,8 +216,8 @@ fn own_cgroup(
             continue;
         }
 
-        let own = paths.iter().find(|(names, _)| names.split(',').any(|name| name == key));
-        if let Some((_, path)) = own {
+        let membership = paths.iter().find(|(names, _)| names.split(',').any(|name| name == key));
+        if let Some((_, path)) = membership {
             let dir = directory_of(&mount, version, path);
             hierarchies.push(Hierarchy { version, controllers, mount_point: mount.point, dir });
         }

@@ -79,8 +79,10 @@ impl Cgroup {
             usage.read_cpu_stat(hierarchy)?;
         }
 
-        if let Some(hierarchy) =
-            self.hierarchy(Controller::Cpuacct).filter(|one| one.version == CgroupVersion::V1)
+        // On v2, `cpu.stat` already has the CPU times.
+        if let Some(hierarchy) = self
+            .hierarchy(Controller::Cpuacct)
+            .filter(|hierarchy| hierarchy.version == CgroupVersion::V1)
         {
             usage.read_cpuacct(&hierarchy.dir)?;
         }

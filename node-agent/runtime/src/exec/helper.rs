@@ -76,6 +76,8 @@ struct Launcher<'a> {
     pipes: Vec<OwnedFd>,
 }
 
+/// Starts the command in the container, and tells the caller so over `control`. `pipes` are the
+/// command's ends of its stdio, or empty if it uses a terminal.
 fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<RunningCommand, Refusal> {
     // The child inherits this flag. Until it execs, it runs in the container with a copy of the
     // helper's host memory.
@@ -96,6 +98,7 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
         return Err(frozen());
     }
 
+    // CRIU thaws the cgroup during a dump, so the check above doesn't cover that. This lock does.
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
     let _exec_lock =
         freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| frozen())?;
@@ -161,24 +164,26 @@ impl Launcher<'_> {
         Ok(ResolvedCommand::resolve(&process, user, self.bundle.seccomp())?)
     }
 
+    /// Makes the forked child join the container's remaining namespaces as their root user, in a
+    /// new session and with default signal handling. The child dies with the helper.
     fn enter(&self) -> io::Result<()> {
         set_pdeathsig(Signal::SIGKILL)?;
         default_signal_actions();
         SigSet::empty().thread_set_mask()?;
 
-        let all = CloneFlags::CLONE_NEWNS
+        let namespaces = CloneFlags::CLONE_NEWNS
             | CloneFlags::CLONE_NEWUTS
             | CloneFlags::CLONE_NEWIPC
             | CloneFlags::CLONE_NEWNET
             | CloneFlags::CLONE_NEWCGROUP
             | CloneFlags::from_bits_retain(libc::CLONE_NEWTIME);
 
-        let user = if self.bundle.idmap.is_some() {
+        let user_namespace = if self.bundle.idmap.is_some() {
             CloneFlags::CLONE_NEWUSER
         } else {
             CloneFlags::empty()
         };
-        setns(self.init.as_fd(), all | user)?;
+        setns(self.init.as_fd(), namespaces | user_namespace)?;
         become_root()?;
 
         // Changing credentials clears the parent-death signal.

@@ -43,6 +43,7 @@ pub(super) fn assemble(
         apply_mount_step(root, step, &mut mounts)?;
     }
 
+    // A blank init must change no file, because its files come from the migration's source.
     if program == InitProgram::Command {
         for file in bundle.files.iter() {
             write_seed(root, file)?;
@@ -75,9 +76,11 @@ fn apply_mount_step<'a>(
     let path = step.destination.as_path();
     let missing =
         || OsError::new(format!("find the mount for {}", path.display()), io::ErrorKind::NotFound);
-    let made;
+    let kernel_fs;
 
-    let (mount, links) = match &step.action {
+    // A workload's mount points may be symlinks in the image. The runtime's own, such as `/proc`
+    // and `/dev`, must be exactly where applications expect them.
+    let (mount, symlinks) = match &step.action {
         MountAction::Attach(MountBacking::Tmpfs | MountBacking::Bind) => {
             (mounts.next().ok_or_else(missing)?, SymlinkPolicy::Followed)
         }
@@ -85,18 +88,19 @@ fn apply_mount_step<'a>(
             MountBacking::Devices | MountBacking::NullFile | MountBacking::EmptyDir,
         ) => (mounts.next().ok_or_else(missing)?, SymlinkPolicy::Refused),
         MountAction::Create { fs, attributes, data } => {
-            made = create_kernel_fs(*fs, *attributes, data).path_context("mount", path)?;
-            (&made, SymlinkPolicy::Refused)
+            kernel_fs = create_kernel_fs(*fs, *attributes, data).path_context("mount", path)?;
+            (&kernel_fs, SymlinkPolicy::Refused)
         }
     };
-    let target = open_or_create(root, path, links, kind_of(mount).path_context("inspect", path)?);
+    let target =
+        open_or_create(root, path, symlinks, kind_of(mount).path_context("inspect", path)?);
     let target = target.map_err(|cause| mount_point_error("create mount point", path, cause))?;
 
     // A symlink in a volume has not been validated earlier, so check the resolved path. The host's
     // /proc is still mounted.
-    let real = std::fs::read_link(format!("/proc/self/fd/{}", target.as_raw_fd()))
+    let resolved_path = std::fs::read_link(format!("/proc/self/fd/{}", target.as_raw_fd()))
         .path_context("inspect", path)?;
-    if real != path && is_reserved(&real) {
+    if resolved_path != path && is_reserved(&resolved_path) {
         return Err(symlink_in_mount_point(path));
     }
 
@@ -150,6 +154,8 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), Refusal> {
     Ok(try_write_seed(root, file).path_context("write", &file.path)?)
 }
 
+/// Writes a file such as `/etc/hosts` into the container's root. If the path leads to anything but
+/// a regular file on the root or a tmpfs, a text file is skipped, and an executable fails.
 fn try_write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> io::Result<()> {
     // An executable is run from this very path, so the image must not redirect it.
     let is_executable = matches!(file.content, SeedContent::Executable(_));
@@ -157,27 +163,29 @@ fn try_write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> io::Result<()> {
     let target = open_or_create(root, &file.path, symlinks, MountPointKind::File)?;
 
     // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
-    let is_own = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC]
+    let is_on_root_or_tmpfs = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC]
         .contains(&rustix::fs::fstatfs(&target)?.f_type);
-    if !is_own || !FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode).is_file() {
+    if !is_on_root_or_tmpfs
+        || !FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode).is_file()
+    {
         return if is_executable { Err(io::Error::other("not a regular file")) } else { Ok(()) };
     }
 
     // Reopen through the descriptor that was resolved inside the root. The host's /proc is
     // still mounted.
     let path = format!("/proc/self/fd/{}", target.as_raw_fd());
-    let mut open = OpenOptions::new().write(true).truncate(true).open(path)?;
+    let mut writer = OpenOptions::new().write(true).truncate(true).open(path)?;
     let mode = match &file.content {
         SeedContent::Text(text) => {
-            open.write_all(text.as_bytes())?;
+            writer.write_all(text.as_bytes())?;
             0o644
         }
         SeedContent::Executable(source) => {
-            open.write_all(&std::fs::read(source)?)?;
+            writer.write_all(&std::fs::read(source)?)?;
             0o755
         }
     };
-    open.set_permissions(Permissions::from_mode(mode))
+    writer.set_permissions(Permissions::from_mode(mode))
 }
 
 /// Creates the container's working directory if the container image lacks it. It is owned by root,

@@ -74,7 +74,9 @@ fn try_read(path: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn resolve(text: &str, passwd: &str, group: &str) -> Result<Identity, UserError> {
+/// Resolves `user` or `user:group`, each a name or a number, against the contents of `/etc/passwd`
+/// and `/etc/group`. An empty user is root.
+fn resolve(text: &str, passwd: &str, group_file: &str) -> Result<Identity, UserError> {
     let (user, group_part) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|g| !g.is_empty())),
         None => (text, None),
@@ -91,11 +93,16 @@ fn resolve(text: &str, passwd: &str, group: &str) -> Result<Identity, UserError>
     };
 
     // An explicit group disables the user's supplementary groups.
-    let (gid, others) = match group_part {
-        Some(name) => (group_id(group, name)?, Vec::new()),
-        None => (entry.gid, groups_of(group, &entry.name)),
+    let (gid, supplementary) = match group_part {
+        Some(name) => (group_id(group_file, name)?, Vec::new()),
+        None => (entry.gid, groups_of(group_file, &entry.name)),
     };
-    Ok(Identity { uid: entry.uid, gid, groups: with_primary(gid, others), home: Some(entry.home) })
+    Ok(Identity {
+        uid: entry.uid,
+        gid,
+        groups: with_primary(gid, supplementary),
+        home: Some(entry.home),
+    })
 }
 
 /// Adds the primary group to the supplementary groups. Otherwise a process could shed a group that

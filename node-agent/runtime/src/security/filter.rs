@@ -68,22 +68,25 @@ impl SeccompFilter {
             }
         }
 
-        // The first syscall number of each range, with the code that decides its calls.
+        // The first syscall number of each range, with the code that decides its calls. Each
+        // syscall is followed by a range with the default action, unless the next one replaces it.
         let mut ranges = BTreeMap::from([(0, vec![default])]);
         for (number, rules) in rules {
             ranges.extend([(number, decide(rules, default)?), (number + 1, vec![default])]);
         }
 
+        // Merging neighbors that have the same code keeps the filter short.
         let mut ranges: Vec<_> = ranges.into_iter().collect();
         ranges.dedup_by(|next, before| next.1 == before.1);
+        // Syscall numbers mean something else on other architectures, so those calls are fatal.
         let kill = verdict(libc::SECCOMP_RET_KILL_PROCESS);
-        let head = [
+        let prologue = [
             load(ARCHITECTURE),
             Instruction(BPF_JMP | BPF_JEQ, 1, 0, AUDIT_ARCH_X86_64),
             kill,
             load(NUMBER),
         ];
-        Ok(Self([head.to_vec(), search(&ranges)].concat()))
+        Ok(Self([prologue.to_vec(), search(&ranges)].concat()))
     }
 
     /// Serializes the filter, if there is one, as an array of `struct sock_filter`.
@@ -167,27 +170,29 @@ fn only_if(then: Code, arg: &LinuxSeccompArg) -> Result<Code, SeccompError> {
         ScmpCmpEq, ScmpCmpGe, ScmpCmpGt, ScmpCmpLe, ScmpCmpLt, ScmpCmpMaskedEq, ScmpCmpNe,
     };
 
-    let word = |value: u64| u32::try_from(value).map_err(|_| SeccompError::Condition);
+    let to_u32 = |value: u64| u32::try_from(value).map_err(|_| SeccompError::Condition);
+    // A syscall has six arguments, of eight bytes each in `struct seccomp_data`.
     let index = u32::try_from(arg.index())
         .ok()
         .filter(|index| *index < 6)
         .ok_or(SeccompError::Condition)?;
-    let skip = u8::try_from(then.len()).map_err(|_| SeccompError::Condition)?;
-    let value = word(arg.value())?;
-    let holds = |comparison, value| Instruction(BPF_JMP | comparison, 0, skip, value);
+    let then_length = u8::try_from(then.len()).map_err(|_| SeccompError::Condition)?;
+    let value = to_u32(arg.value())?;
+    // BPF has no jumps for "not equal" or "less", so those invert the opposite comparison.
+    let skip_unless = |comparison, value| Instruction(BPF_JMP | comparison, 0, then_length, value);
 
-    let fails = |comparison| Instruction(BPF_JMP | comparison, skip, 0, value);
+    let skip_if = |comparison| Instruction(BPF_JMP | comparison, then_length, 0, value);
     let test = match arg.op() {
-        ScmpCmpEq => vec![holds(BPF_JEQ, value)],
-        ScmpCmpGe => vec![holds(BPF_JGE, value)],
-        ScmpCmpGt => vec![holds(BPF_JGT, value)],
-        ScmpCmpNe => vec![fails(BPF_JEQ)],
-        ScmpCmpLt => vec![fails(BPF_JGE)],
-        ScmpCmpLe => vec![fails(BPF_JGT)],
+        ScmpCmpEq => vec![skip_unless(BPF_JEQ, value)],
+        ScmpCmpGe => vec![skip_unless(BPF_JGE, value)],
+        ScmpCmpGt => vec![skip_unless(BPF_JGT, value)],
+        ScmpCmpNe => vec![skip_if(BPF_JEQ)],
+        ScmpCmpLt => vec![skip_if(BPF_JGE)],
+        ScmpCmpLe => vec![skip_if(BPF_JGT)],
         ScmpCmpMaskedEq => {
             vec![
                 Instruction(BPF_ALU | BPF_AND, 0, 0, value),
-                holds(BPF_JEQ, word(arg.value_two().unwrap_or_default())?),
+                skip_unless(BPF_JEQ, to_u32(arg.value_two().unwrap_or_default())?),
             ]
         }
     };

@@ -149,6 +149,7 @@ pub fn default_seccomp() -> LinuxSeccomp {
     let mut syscalls = vec![
         allow(names([COMMON, LEGACY]), Vec::new()),
         forbid(names([FORBIDDEN, FORBIDDEN_LEGACY]), Vec::new()),
+        // `unknown_options` restricts these three, because the strictest matching rule applies.
         allow(vec!["arch_prctl".into(), "fcntl".into(), "prctl".into()], Vec::new()),
     ];
     syscalls.extend(unknown_options());
@@ -194,11 +195,12 @@ pub(crate) fn without_pidfds(mut profile: LinuxSeccomp) -> LinuxSeccomp {
     profile
 }
 
-/// Builds rules that fail as on a kernel that lacks an option. With another error, systemd would
-/// refuse to start a service.
+/// Builds rules that reject the options whose state a migration would lose. They fail as on a
+/// kernel that lacks the option. With another error, systemd would refuse to start a service.
 fn unknown_options() -> Vec<LinuxSyscall> {
     use LinuxSeccompOperator::{ScmpCmpEq, ScmpCmpGt, ScmpCmpNe};
 
+    // Turning transparent huge pages off or on is allowed, but not with further flags.
     let huge_page_mode = vec![
         arg(0, ScmpCmpEq, libc::PR_SET_THP_DISABLE.unsigned_abs(), None),
         arg(2, ScmpCmpNe, 0, None),

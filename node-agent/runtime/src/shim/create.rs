@@ -110,10 +110,12 @@ fn set_up_init(
 ) -> Result<(Vec<ExternalMount>, Option<OwnedFd>), Refusal> {
     channel.set_timeout(INIT_STEP_TIMEOUT).context("set a timeout")?;
     set_oom_score(bundle, pid)?;
+    // A secondary container has joined the main one's user namespace, whose IDs are mapped.
     let userns = match bundle.role.shares() {
         Some(_) => Some(open_user_namespace(pid)?),
         None => bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?,
     };
+    // A blank init gets no volumes yet, because their data is still arriving.
     let is_wanted = |plan: &MountPlan| program == InitProgram::Command || !plan.is_volume();
     let rootfs =
         rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd), is_wanted).map_err(refused)?;

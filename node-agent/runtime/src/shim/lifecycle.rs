@@ -30,7 +30,8 @@ impl Shim {
         let status = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED).ok().flatten();
 
         if self.state.phase == ContainerPhase::Prepared {
-            // A pre-restore has failed, and CRIU may still succeed.
+            // This was the blank init of a pre-restore that has failed. The container hasn't
+            // exited, because CRIU may still restore it.
             self.state.init = None;
             return;
         }
@@ -43,6 +44,8 @@ impl Shim {
             );
         }
 
+        // If a failed pager is why the container was killed, the exit says so. The code 255 stands
+        // for an exit status that couldn't be read.
         let reason = self.paging.take_error();
         self.finish(status.as_ref().map_or((255, None), exit_of), reason);
     }
@@ -110,6 +113,8 @@ impl Shim {
         log_failure("failed to set the timer", self.lease.set(again));
     }
 
+    /// Fences the container, whose lease has expired: freezes it and takes its network interface
+    /// down. Returns the result of the freeze, which the caller retries.
     fn fence(&mut self) -> Result<(), CgroupError> {
         let frozen = match self.state.phase {
             ContainerPhase::Empty | ContainerPhase::Prepared | ContainerPhase::Exited => {

@@ -118,7 +118,8 @@ impl LogWriter {
         self.dir.join(name)
     }
 
-    /// Buffers one log record until [`LogWriter::flush`].
+    /// Buffers one log record until [`LogWriter::flush`]. If it wouldn't fit into the current file,
+    /// writes the earlier records and starts a new file.
     pub(super) fn push(
         &mut self,
         stream: &'static str,
@@ -129,25 +130,29 @@ impl LogWriter {
             journal.push(stream, text, is_partial);
         }
 
-        let b = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
-        let m = str::from_utf8(text).unwrap_or_default();
-        let before = self.pending.len();
+        let base64 = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
+        let utf8 = str::from_utf8(text).unwrap_or_default();
+        let record_start = self.pending.len();
         let time = format_rfc3339_micros(SystemTime::now()).to_string();
         serde_json::to_writer(
             &mut self.pending,
-            &LogRecord { t: &time, s: stream, m, b, p: is_partial },
+            &LogRecord { t: &time, s: stream, m: utf8, b: base64, p: is_partial },
         )?;
         self.pending.push(b'\n');
 
         // A file may grow to twice its limit to complete a line, so that deleting the oldest file
         // does not leave half a line.
-        let most = self.limits.file_bytes.saturating_mul(if self.within_line { 2 } else { 1 });
+        let size_limit =
+            self.limits.file_bytes.saturating_mul(if self.within_line { 2 } else { 1 });
         self.within_line = is_partial;
-        if self.written + self.pending.len() as u64 > most && self.written + before as u64 > 0 {
-            let line = self.pending.split_off(before);
+        // An empty file is never rotated, however large the record is.
+        if self.written + self.pending.len() as u64 > size_limit
+            && self.written + record_start as u64 > 0
+        {
+            let record = self.pending.split_off(record_start);
             self.write_pending()?;
             self.rotate()?;
-            self.pending = line;
+            self.pending = record;
         }
 
         Ok(())

@@ -209,14 +209,16 @@ impl ContainerIo {
         last.transpose().map(drop)
     }
 
-    /// Reads once from the container's stdout or stderr and returns the number of bytes read.
+    /// Reads once from the container's stdout (`index` 0) or stderr, and passes the bytes to the
+    /// log and to attached clients. Returns their number, which is zero if the stream is empty or
+    /// closed.
     fn read_once(&mut self, index: usize) -> io::Result<usize> {
         let stream = &mut self.streams[index];
         // A PTY master returns EIO instead of EOF once all slaves are closed.
-        let ended = |cause: io::Error| {
+        let eio_as_eof = |cause: io::Error| {
             if cause.raw_os_error() == Some(libc::EIO) { Ok(0) } else { Err(cause) }
         };
-        match stream.pipe.read(&mut self.buffer).or_else(ended) {
+        match stream.pipe.read(&mut self.buffer).or_else(eio_as_eof) {
             Ok(0) => {
                 stream.open = false;
                 epoll::delete(&self.epoll_fd, &stream.pipe)?;
@@ -250,10 +252,11 @@ impl ContainerIo {
 }
 
 impl Stream {
-    /// Splits `bytes` into lines and appends them to the log.
+    /// Splits `bytes` into lines and appends them to the log. An overlong line becomes several
+    /// partial records, and an unfinished one is kept for the next call.
     fn append(&mut self, bytes: &[u8], log: &mut LogWriter) -> io::Result<()> {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let (text, ends) = match piece.strip_suffix(b"\n") {
+            let (text, ends_line) = match piece.strip_suffix(b"\n") {
                 Some(text) => (text, true),
                 None => (piece, false),
             };
@@ -261,11 +264,11 @@ impl Stream {
 
             while self.partial.len() > LINE_BYTES_MAX {
                 let rest = self.partial.split_off(split_point(&self.partial));
-                let full = std::mem::replace(&mut self.partial, rest);
-                log.push(self.name, &full, true)?;
+                let chunk = std::mem::replace(&mut self.partial, rest);
+                log.push(self.name, &chunk, true)?;
             }
 
-            if ends {
+            if ends_line {
                 log.push(self.name, &self.partial, false)?;
                 self.partial.clear();
             }

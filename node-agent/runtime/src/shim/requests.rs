@@ -25,6 +25,8 @@ impl Shim {
             Err(cause) => return log_error("failed to read a request", &cause),
         };
 
+        // These three requests take over the connection. If the container's state doesn't allow
+        // that, `perform` refuses them.
         if request == ShimRequest::Subscribe {
             let state = ShimEvent::State { state: Box::new(self.state.clone()) };
             if peer.send(&state).is_ok() {
@@ -47,13 +49,15 @@ impl Shim {
 
         let destroys = request == ShimRequest::Destroy;
         let reply = match self.perform(request, fds) {
+            // The reply to `Destroy` is sent when the shim exits.
             Ok(()) if destroys => return self.shutdown_waiters.push(peer),
             Ok(()) => ShimReply::Done { state: Box::new(self.state.clone()) },
             Err(refusal) => ShimReply::Refused { refusal },
         };
 
         match peer.send(&reply) {
-            // Nobody waits for the reply to a lease's renewal.
+            // The agent hangs up without waiting for the reply when it renews a lease. So a refusal
+            // would be lost unless it is logged.
             Err(cause) if cause.kind() == io::ErrorKind::BrokenPipe => {
                 if let ShimReply::Refused { refusal } = reply {
                     log_error("refused a request", &refusal);
@@ -71,6 +75,7 @@ impl Shim {
         }
     }
 
+    /// Carries out a request that needs only a plain reply. `fds` came with the request.
     fn perform(&mut self, request: ShimRequest, fds: Vec<OwnedFd>) -> Result<(), Refusal> {
         match request {
             ShimRequest::Status | ShimRequest::Subscribe => Ok(()),
@@ -94,6 +99,7 @@ impl Shim {
             ShimRequest::FlushOutput => self.flush_output(),
             ShimRequest::Lease { until_ms } => self.set_lease(until_ms),
             ShimRequest::Restore { memfds } => self.start_restore(fds, memfds),
+            // `on_request` has served these if the container's state allowed it.
             ShimRequest::Attach => Err(no_process("attach")),
             ShimRequest::SupplyPages => Err(no_process("supply pages")),
             ShimRequest::HookReply { hook, proceed } => self.on_hook_reply(hook, proceed),

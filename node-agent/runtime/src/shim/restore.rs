@@ -68,7 +68,8 @@ pub(super) struct SharedFiles {
 const STAGE: &str = "stage a mount for CRIU at";
 
 impl Shim {
-    /// Prepares a restore: creates the cgroup and stdio, and stages the mounts.
+    /// Prepares a restore: creates the cgroup and stdio, and *stages* the mounts, which means
+    /// attaching them at paths from which CRIU bind-mounts them into the container.
     pub(super) fn prepare(&mut self, params: &RestoreParams) -> Result<(), Refusal> {
         self.require_phase("prepare a restore", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
@@ -82,17 +83,30 @@ impl Shim {
         let masked =
             self.bundle.spec.linux().as_ref().and_then(|linux| linux.masked_paths().clone());
         let mut externals = stage(&self.run_dir, steps, empty, &masked.unwrap_or_default())?;
-        let ends = self.open_output().map_err(refused)?;
+        let stdio_ends = self.open_output().map_err(refused)?;
 
+        // The root, the volumes and the tmpfs mounts hold migrated data, and are attached later.
+        // For now they only get their mount points.
         let root = create_shared_root(&self.run_dir)?;
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
         externals.extend(stage_later(&root, MountBacking::Bind, volumes)?);
 
-        let tmpfs =
-            self.bundle.filesystems().into_iter().skip(1).map(|own| own.destination).collect();
+        // The first file system is the root.
+        let tmpfs = self
+            .bundle
+            .filesystems()
+            .into_iter()
+            .skip(1)
+            .map(|filesystem| filesystem.destination)
+            .collect();
         externals.extend(stage_later(&root, MountBacking::Tmpfs, tmpfs)?);
-        self.prepared =
-            Some(PendingRestore { params: params.clone(), criu: None, root, userns, ends });
+        self.prepared = Some(PendingRestore {
+            params: params.clone(),
+            criu: None,
+            root,
+            userns,
+            ends: stdio_ends,
+        });
         self.state.externals = externals;
         self.state.phase = ContainerPhase::Prepared;
         self.persist_state();
@@ -178,10 +192,11 @@ impl Shim {
     }
 
     /// Enters [`ContainerPhase::Restoring`]. The shim's event loop runs the CRIU restore after
-    /// replying to this request.
+    /// replying to this request. `fds` are the descriptors of the page store, if there is one,
+    /// followed by one for each of `memfds`.
     pub(super) fn start_restore(
         &mut self,
-        mut memory: Vec<OwnedFd>,
+        mut fds: Vec<OwnedFd>,
         memfds: Vec<MemfdOrigin>,
     ) -> Result<(), Refusal> {
         self.require_phase("restore", ContainerPhase::Prepared)?;
@@ -199,16 +214,16 @@ impl Shim {
         if shares_files {
             criu.set_shares_files();
         }
-        let files = memory.split_off(memory.len().saturating_sub(memfds.len()));
+        let memfd_files = fds.split_off(fds.len().saturating_sub(memfds.len()));
         criu.set_memfds(
             memfds
                 .into_iter()
-                .zip(files)
+                .zip(memfd_files)
                 .map(|(origin, file)| ReceivedMemfd { origin, file })
                 .collect(),
         );
 
-        self.paging.set_store(memory).map_err(refused)?;
+        self.paging.set_store(fds).map_err(refused)?;
         self.restore_verdict = None;
         self.state.phase = ContainerPhase::Restoring;
         self.persist_state();
@@ -247,7 +262,9 @@ impl Shim {
     /// processes.
     pub(super) fn run_restore(&mut self, restore: PendingRestore) {
         let PendingRestore { params, criu, root, userns, ends } = restore;
+        // CRIU or the pre-restored init has its own copies of the container's stdio pipes.
         drop(ends);
+        // If init exists already, a pre-restore has built the container, and CRIU isn't needed.
         let (Some(criu), None) = (criu, &self.init) else { return self.hold_pre_restored() };
 
         self.restoring = pidfd(criu.pid().cast_signed()).ok();
@@ -258,10 +275,10 @@ impl Shim {
                     .map_err(|error| chain(&error))
             });
 
-        let mut complete_at = Instant::now();
+        let mut pre_resume_at = Instant::now();
         let restored = mounted.and_then(|()| {
             criu.run(&mut |notification| {
-                self.on_hook(notification, &params.images_dir, &mut complete_at)
+                self.on_hook(notification, &params.images_dir, &mut pre_resume_at)
             })
             .map_err(|error| chain(&error))
         });
@@ -279,14 +296,15 @@ impl Shim {
         }
     }
 
-    /// Handles a CRIU notification. Most need no action.
+    /// Handles a CRIU notification. At two of them, the restore waits for the agent's reply.
+    /// `pre_resume_at` keeps the time of `pre-resume`, from which verification is timed.
     fn on_hook(
         &mut self,
         notification: CriuNotification,
         images: &Path,
-        complete_at: &mut Instant,
+        pre_resume_at: &mut Instant,
     ) -> HookResult {
-        let hook = match &notification.event {
+        let agent_hook = match &notification.event {
             // The agent sets up networking only for the main container.
             CriuEvent::SetupNamespaces if self.bundle.role.shares().is_some() => {
                 self.state.init = notification.pid.and_then(ProcessId::of);
@@ -295,22 +313,27 @@ impl Shim {
             CriuEvent::SetupNamespaces => RestoreHook::SetupNamespaces,
             CriuEvent::PostRestore => {
                 self.unlock_shared_files();
-                // An original that must release its locks can't stay for a post-copy. Any container
-                // of the task may have some.
-                let is_alone = self.bundle.role == ContainerRole::Standalone;
+                // On shared files, the copy gets its file locks only once the original is gone, and
+                // so can't fetch pages from it afterwards. All pages must then be loaded first, as
+                // they must for verifying contents. Another container of the task may hold such
+                // locks too.
+                let is_only_container = self.bundle.role == ContainerRole::Standalone;
                 let may_lack_locks =
-                    self.state.locks_after.is_some() || self.shared.is_some() && !is_alone;
+                    self.state.locks_after.is_some() || self.shared.is_some() && !is_only_container;
                 return self.start_pager(has_contents(images) || may_lack_locks);
             }
             CriuEvent::PreResume => {
-                *complete_at = Instant::now();
+                *pre_resume_at = Instant::now();
                 return Ok(());
             }
             CriuEvent::PostResume => {
                 self.state.verified_us =
-                    u64::try_from(complete_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+                    u64::try_from(pre_resume_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+                // The agent's `PostRestore` hook is CRIU's `post-resume`, at which the container is
+                // complete, verified and still frozen.
                 RestoreHook::PostRestore
             }
+            // CRIU has recreated a terminal whose master was outside the container.
             CriuEvent::OrphanPtsMaster => {
                 if self.bundle.has_terminal()
                     && let Some(output) = &mut self.output
@@ -326,8 +349,12 @@ impl Shim {
             self.state.init = Some(init);
         }
 
-        self.await_hook_reply(hook)?;
-        if hook == RestoreHook::SetupNamespaces { self.lock_shared_files(images) } else { Ok(()) }
+        self.await_hook_reply(agent_hook)?;
+        if agent_hook == RestoreHook::SetupNamespaces {
+            self.lock_shared_files(images)
+        } else {
+            Ok(())
+        }
     }
 
     /// Waits for the agent's reply to `hook`, while continuing to serve requests.
@@ -363,6 +390,7 @@ impl Shim {
         }
     }
 
+    /// Takes over the init process that CRIU has restored, and reports the container as running.
     fn on_restored(&mut self, pid: i32) {
         // Init is the shim's child, so its PID cannot be reused before it is reaped.
         let Ok(pidfd) = pidfd(pid) else {
@@ -422,6 +450,8 @@ fn aborted_by_agent() -> HookRefusal {
     HookRefusal::because("the agent aborted the restore")
 }
 
+/// Starts a CRIU that waits for the images. `root` and `externals` are the staged mounts, and
+/// `ends` are the container's ends of its stdio pipes.
 fn start_criu(
     params: &RestoreParams,
     root: &Path,
@@ -446,6 +476,7 @@ fn start_criu(
         log_level: params.log_level,
         connections: params.connections,
         verify: params.verify,
+        // `start_restore` sets this once it is known.
         shares_files: false,
         max_downtime: params.max_downtime,
     };
@@ -467,7 +498,8 @@ fn check_searchable(run_dir: &Path) -> Result<(), OsError> {
 }
 
 /// Attaches the container's mounts under `run_dir`, from where CRIU bind-mounts them during the
-/// restore.
+/// restore. Returns them together with the `masked` paths, which are covered by `/dev/null` or by
+/// the directory `empty`.
 fn stage(
     run_dir: &Path,
     steps: MountSteps,
@@ -476,26 +508,27 @@ fn stage(
 ) -> Result<Vec<ExternalMount>, OsError> {
     let dir = run_dir.join("mounts");
     let mut externals = Vec::new();
-    let mut null = None;
+    let mut staged_null = None;
     let mut mounts = steps.mounts.into_iter();
     for step in steps.steps {
+        // CRIU mounts kernel file systems such as `/proc` itself.
         let MountAction::Attach(backing) = step.action else { continue };
         let Some(mount) = mounts.next() else { continue };
         let staged = dir.join(externals.len().to_string());
         attach(&mount, &staged)?;
         if backing == MountBacking::Devices {
-            null = Some(stage_null(&staged, &dir.join("null"))?);
+            staged_null = Some(stage_null(&staged, &dir.join("null"))?);
         }
         externals.push(ExternalMount { path: step.destination, backing, staged: Some(staged) });
     }
 
-    let empty_at = dir.join("empty");
-    attach(&empty, &empty_at)?;
+    let staged_empty = dir.join("empty");
+    attach(&empty, &staged_empty)?;
     for path in masked.iter().map(PathBuf::from) {
         // Whether a masked path exists, and its type, depend on the kernel of the restoring node.
         let (backing, staged) = match fs::metadata(&path) {
-            Ok(found) if found.is_dir() => (MountBacking::EmptyDir, Some(empty_at.clone())),
-            Ok(_file) => (MountBacking::NullFile, null.clone()),
+            Ok(found) if found.is_dir() => (MountBacking::EmptyDir, Some(staged_empty.clone())),
+            Ok(_file) => (MountBacking::NullFile, staged_null.clone()),
             Err(_missing) => continue,
         };
         externals.push(ExternalMount { path, backing, staged });

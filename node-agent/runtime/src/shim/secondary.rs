@@ -52,6 +52,7 @@ impl MainContainer {
     pub(super) fn fork(&self, options: &CloneOptions<'_>) -> io::Result<Forked> {
         let (mut reader, mut writer) = io::pipe()?;
         let Forked::Parent(_, intermediate) = clone3(&CloneOptions::default())? else {
+            // This is the intermediate process. Only the new init returns from here.
             let result = match self.fork_sibling(options) {
                 Ok(Forked::Child) => return Ok(Forked::Child),
                 Ok(Forked::Parent(pid, _)) => pid,
@@ -66,11 +67,14 @@ impl MainContainer {
         reader.read_exact(&mut result)?;
 
         let result = i32::from_ne_bytes(result);
+        // A result that isn't positive is a negated errno.
         let pid =
             Pid::from_raw(result.max(0)).ok_or_else(|| io::Error::from_raw_os_error(-result))?;
         Ok(Forked::Parent(result, pidfd_open(pid, PidfdFlags::empty())?))
     }
 
+    /// Runs in the intermediate process: joins the shared namespaces, and forks init as a child of
+    /// the shim.
     fn fork_sibling(&self, options: &CloneOptions<'_>) -> io::Result<Forked> {
         // The other containers must not be able to inspect a process that still has the shim's
         // memory and descriptors.
@@ -78,9 +82,9 @@ impl MainContainer {
         let shared = self.shares.namespaces();
         setns(&self.init, CloneFlags::from_bits_retain(shared))?;
 
-        let own = options.flags & !u64::from(shared.cast_unsigned());
+        let new_namespaces = options.flags & !u64::from(shared.cast_unsigned());
         let forked = clone3(&CloneOptions {
-            flags: own | u64::from(libc::CLONE_PARENT.cast_unsigned()),
+            flags: new_namespaces | u64::from(libc::CLONE_PARENT.cast_unsigned()),
             ..*options
         })?;
 

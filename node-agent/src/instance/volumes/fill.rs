@@ -29,14 +29,17 @@ pub(crate) fn fill_volumes(
     Ok(())
 }
 
+/// Copies the image's files into one volume, if the mount asks for that and the volume is empty or
+/// an earlier copy was interrupted.
 fn fill(
     local: &LocalVolume,
     container: &str,
     wanted: &VolumeMount,
     image: ImageFiles<'_>,
 ) -> Result<()> {
-    // This attribute reveals an interrupted copy, also in a replica. No container can see or set
-    // it. It must be removed before the container writes to the volume.
+    // This extended attribute is on disk for as long as the copy is incomplete, and is replicated
+    // with the volume. No container can see or set it. It must be removed before the container
+    // writes to the volume, or the next start would copy over that data.
     let marker = format!("trusted.dray.filling.{container}");
     let root = File::open(local.mount_point())?;
     let mut is_marked = match fgetxattr(&root, &marker, &mut [0_u8; 0]) {

@@ -19,7 +19,8 @@ const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 77);
 /// busy node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One peer that answers shows that the fault isn't on this node.
+/// Checks that the overlay network works by pinging peers through it. One peer that answers shows
+/// that the fault isn't on this node.
 pub(super) async fn check_overlay(machine: &Machine, assignment: &Assignment) -> Result<()> {
     if let Some(instance) = machine.network()?.unplugged_instance().await? {
         anyhow::bail!("{instance} has lost its bridge; migrate or restart the node's tasks");
@@ -36,6 +37,7 @@ pub(super) async fn check_overlay(machine: &Machine, assignment: &Assignment) ->
             return Ok(());
         }
 
+        // A peer counts only if its agent answers outside the overlay. Otherwise it is just down.
         if ask_silence(machine, name, peer).await.is_some() {
             unreachable.push(name.as_str());
         }

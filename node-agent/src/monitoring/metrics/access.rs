@@ -50,6 +50,7 @@ impl Access {
         }
     }
 
+    /// Decides whether a request may read metrics, by its token or else its client certificate.
     pub(super) async fn check(
         &self,
         headers: &HeaderMap,
@@ -65,14 +66,15 @@ impl Access {
                     return Err((StatusCode::UNAUTHORIZED, PeerError::NoCertificate.to_string()));
                 }
             };
-        let checked = self.accepted.lock().get(&credential).copied();
+        let last_accepted_at = self.accepted.lock().get(&credential).copied();
 
-        let _turn = match checked {
+        let _stranger_guard = match last_accepted_at {
             Some(at) if at.elapsed() < RECHECK_INTERVAL => return Ok(()),
+            // Anybody can make up a token, so the checks of unknown ones are rate-limited.
             None if matches!(credential, Credential::Authorization(_)) => {
-                let turn = self.stranger.lock().await;
+                let guard = self.stranger.lock().await;
                 tokio::time::sleep(STRANGER_DELAY).await;
-                Some(turn)
+                Some(guard)
             }
             Some(_) | None => None,
         };
@@ -82,12 +84,13 @@ impl Access {
                 self.accepted.lock().remove(&credential);
                 return Err(refusal);
             }
-            None if checked.is_none() => {
+            None if last_accepted_at.is_none() => {
                 return Err((
                     StatusCode::SERVICE_UNAVAILABLE,
                     "no scheduler responds to check the user".into(),
                 ));
             }
+            // If no scheduler responds, a credential that was accepted before stays accepted.
             Some(Ok(())) | None => self.accept(credential),
         }
 
@@ -115,6 +118,8 @@ impl Access {
         None
     }
 
+    /// Asks one scheduler whether a credential may read metrics. `None` means that it gave no
+    /// verdict.
     async fn ask(
         &self,
         scheduler: SocketAddr,

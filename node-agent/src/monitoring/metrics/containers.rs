@@ -85,6 +85,7 @@ struct Sample<'a> {
     totals: Totals,
 }
 
+/// Adds the metrics of this node's containers. With `skips_frozen`, frozen ones are left out.
 pub(super) fn add(
     scrape: &mut Scrape,
     machine: &Machine,
@@ -94,21 +95,25 @@ pub(super) fn add(
     let samples = read_samples(machine, assignment, skips_frozen);
     add_gauges(scrape, &samples);
 
-    for (counters, label) in
+    // cAdvisor gives its CPU and network series one more label each.
+    for (counters, extra_label) in
         [(PLAIN, None), (CPU, Some(("cpu", "total"))), (NETWORK, Some(("interface", "eth0")))]
     {
-        let label = label.map(|(key, value)| (key, value.to_owned()));
-        let mut rows =
-            scrape.rows(&samples, |one| one.labels.iter().chain(&label).cloned().collect());
+        let extra_label = extra_label.map(|(key, value)| (key, value.to_owned()));
+        let mut rows = scrape
+            .rows(&samples, |sample| sample.labels.iter().chain(&extra_label).cloned().collect());
         for (counter, name, help) in counters {
-            let unit = if name.ends_with("_seconds_total") { 1e6 } else { 1.0 };
-            rows = rows.add(name, help, |one| {
-                one.totals.counters.get(counter).map(|value| *value as f64 / unit)
+            // Times are counted in microseconds.
+            let divisor = if name.ends_with("_seconds_total") { 1e6 } else { 1.0 };
+            rows = rows.add(name, help, |sample| {
+                sample.totals.counters.get(counter).map(|value| *value as f64 / divisor)
             });
         }
     }
 }
 
+/// Reads the usage of each container that has processes. A frozen one is left out while its task
+/// migrates, and always with `skips_frozen`.
 fn read_samples<'a>(
     machine: &Machine,
     assignment: &'a Assignment,
@@ -127,10 +132,12 @@ fn read_samples<'a>(
             continue;
         }
 
-        // A migration carries the counters as of its freeze, but they still creep up here, and
-        // would then go back.
-        let is_migrating =
-            assignment.migrations.values().any(|one| one.task.task == member.instance.task);
+        // The target continues from the counters as of the freeze. They still creep up here, so a
+        // sample from after the freeze would make them seem to go back.
+        let is_migrating = assignment
+            .migrations
+            .values()
+            .any(|migration| migration.task.task == member.instance.task);
         if (skips_frozen || is_migrating) && machine.cgroup(&member).is_frozen().unwrap_or(true) {
             continue;
         }
@@ -143,30 +150,32 @@ fn read_samples<'a>(
 fn add_gauges(scrape: &mut Scrape, samples: &[Sample<'_>]) {
     let now_s = unix_ms() / 1000;
     scrape
-        .rows(samples, |one| one.labels.clone())
+        .rows(samples, |sample| sample.labels.clone())
         .add("container_last_seen", "The time of the scrape", |_| now_s)
-        .add("container_start_time_seconds", "When the container started", |one| {
-            one.totals.started_s
+        .add("container_start_time_seconds", "When the container started", |sample| {
+            sample.totals.started_s
         })
-        .add("container_memory_usage_bytes", "Memory in use, with all page cache", |one| {
-            one.usage.memory_bytes
+        .add("container_memory_usage_bytes", "Memory in use, with all page cache", |sample| {
+            sample.usage.memory_bytes
         })
         .add(
             "container_memory_working_set_bytes",
             "Memory in use, without inactive page cache",
-            |one| one.usage.working_set_bytes,
+            |sample| sample.usage.working_set_bytes,
         )
-        .add("container_memory_rss", "Anonymous memory in bytes", |one| one.usage.anonymous_bytes)
-        .add("container_memory_cache", "Page cache in bytes", |one| one.usage.cache_bytes)
-        .add("container_threads", "Processes and threads", |one| one.usage.pids)
-        .add("container_spec_memory_limit_bytes", "The memory limit, or 0", |one| {
-            one.spec.resources.limits.memory.map_or(0, |limit| limit.0)
+        .add("container_memory_rss", "Anonymous memory in bytes", |sample| {
+            sample.usage.anonymous_bytes
+        })
+        .add("container_memory_cache", "Page cache in bytes", |sample| sample.usage.cache_bytes)
+        .add("container_threads", "Processes and threads", |sample| sample.usage.pids)
+        .add("container_spec_memory_limit_bytes", "The memory limit, or 0", |sample| {
+            sample.spec.resources.limits.memory.map_or(0, |limit| limit.0)
         })
         .add("container_spec_cpu_period", "The period of the CPU limit in microseconds", |_| {
             CPU_PERIOD_US
         })
-        .add("container_spec_cpu_quota", "The CPU limit in microseconds per period", |one| {
-            one.spec.resources.limits.cpu.map(|limit| limit.0 * CPU_PERIOD_US / 1000)
+        .add("container_spec_cpu_quota", "The CPU limit in microseconds per period", |sample| {
+            sample.spec.resources.limits.cpu.map(|limit| limit.0 * CPU_PERIOD_US / 1000)
         });
 }
 

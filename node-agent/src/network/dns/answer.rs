@@ -34,37 +34,41 @@ pub(super) enum Answer {
 }
 
 /// Resolves a DNS query against the catalog of workloads and their tasks. `name` is fully
-/// qualified, with a trailing dot. A workload or task without a namespace is in `own`, the client's
-/// namespace.
+/// qualified, with a trailing dot. A workload or task without a namespace is in `client_namespace`.
 pub(super) fn answer(
     catalog: &Catalog,
     ranges: &ClusterRanges,
-    own: &str,
+    client_namespace: &str,
     name: &str,
     kind: RecordType,
 ) -> Answer {
-    let full = |labels: &[&str]| qualify(&labels.join("."), own);
+    let qualified = |labels: &[&str]| qualify(&labels.join("."), client_namespace);
     let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
-    let known = match labels.as_slice() {
+    let cluster_answer = match labels.as_slice() {
         // RFC 6761: `localhost` names always resolve to the loopback address.
         [.., "localhost"] => Some(records(vec![Ipv4Addr::LOCALHOST], kind)),
-        [port, protocol @ ("_tcp" | "_udp"), workload @ ..] => service(catalog, &full(workload))
-            .map(|found| srv_records(found, own, port, protocol, kind)),
+        // An SRV name, such as `_http._tcp.shop`.
+        [port, protocol @ ("_tcp" | "_udp"), workload @ ..] => {
+            service(catalog, &qualified(workload))
+                .map(|found| srv_records(found, client_namespace, port, protocol, kind))
+        }
         [d, c, b, a, "in-addr", "arpa"] => {
             let address = format!("{a}.{b}.{c}.{d}").parse().ok();
-            address.map(|address| reverse_lookup(catalog, ranges, own, address, kind))
+            address.map(|address| reverse_lookup(catalog, ranges, client_namespace, address, kind))
         }
+        // `tasks.shop` lists the workload's ready tasks. Any other name is a workload or a task.
         host => {
             let workload = host.strip_prefix(&["tasks"]);
-            let addresses = match workload.and_then(|workload| service(catalog, &full(workload))) {
-                Some((_, service)) => Some(service.ready().collect()),
-                None => find(catalog, &full(host)),
-            };
+            let addresses =
+                match workload.and_then(|workload| service(catalog, &qualified(workload))) {
+                    Some((_, service)) => Some(service.ready().collect()),
+                    None => find(catalog, &qualified(host)),
+                };
             addresses.map(|addresses| records(addresses, kind))
         }
     };
 
-    known.unwrap_or(Answer::Forward)
+    cluster_answer.unwrap_or(Answer::Forward)
 }
 
 /// Resolves a name in the querying task's `hostAliases`. `target` is what the alias points to: an
@@ -154,7 +158,7 @@ fn spelled(name: impl Display, own: &str) -> String {
 fn reverse_lookup(
     catalog: &Catalog,
     ranges: &ClusterRanges,
-    own: &str,
+    client_namespace: &str,
     address: Ipv4Addr,
     kind: RecordType,
 ) -> Answer {
@@ -162,10 +166,12 @@ fn reverse_lookup(
         return Answer::Forward;
     }
 
+    // The address is either a task's or a workload's service IP.
     let name = catalog.services.iter().find_map(|(name, service)| {
         let task = service.tasks.iter().find(|(_, task)| task.ip == address);
-        let whole = (service.address == Some(address)).then(|| spelled(name, own));
-        task.map(|(slot, _)| spelled(self::task(name, *slot), own)).or(whole)
+        let workload_name =
+            (service.address == Some(address)).then(|| spelled(name, client_namespace));
+        task.map(|(slot, _)| spelled(self::task(name, *slot), client_namespace)).or(workload_name)
     });
     let Some(name) = name.and_then(|name| Name::from_ascii(name).ok()) else {
         return Answer::NxDomain;

@@ -106,40 +106,44 @@ impl Forwarder {
         turns.clone().try_acquire_owned().ok()
     }
 
+    /// Resolves a name through the upstream resolvers, and returns the response for the container.
     async fn look_up(&self, name: Name, kind: RecordType) -> (ResponseCode, Vec<Record>) {
         // Without upstream resolvers, no external name exists.
-        let unknown = (ResponseCode::NXDomain, Vec::new());
+        let no_such_name = (ResponseCode::NXDomain, Vec::new());
         let upstreams = match self.upstreams() {
             Ok(upstreams) => upstreams,
             Err(error) => {
                 tracing::debug!("failed to read {RESOLV_CONF}: {error}");
-                return unknown;
+                return no_such_name;
             }
         };
 
-        let is_bare = name.num_labels() == 1;
-        if is_bare && !upstreams.has_search_domains {
-            return unknown;
+        // A name such as `printer` can only be resolved through the node's search domains.
+        let is_single_label = name.num_labels() == 1;
+        if is_single_label && !upstreams.has_search_domains {
+            return no_such_name;
         }
 
-        let mut asked = name.clone();
-        if is_bare {
+        let mut query_name = name.clone();
+        if is_single_label {
             // Only a relative name is tried with the node's search domains.
-            asked.set_fqdn(false);
+            query_name.set_fqdn(false);
         }
 
-        match upstreams.look_up(&asked, kind).await {
+        match upstreams.look_up(&query_name, kind).await {
             Ok(found) => {
                 let mut records = found.answers().to_vec();
                 // A record that was found through a search domain gets the queried name back.
-                if is_bare {
+                if is_single_label {
                     for record in &mut records {
                         record.name = name.clone();
                     }
                 }
                 (ResponseCode::NoError, records)
             }
-            Err(NetError::Dns(DnsError::NoRecordsFound(none))) => (none.response_code, Vec::new()),
+            Err(NetError::Dns(DnsError::NoRecordsFound(no_records))) => {
+                (no_records.response_code, Vec::new())
+            }
             Err(error) => {
                 tracing::debug!(%name, "upstream DNS query failed: {error}");
                 (ResponseCode::ServFail, Vec::new())
@@ -186,20 +190,24 @@ impl Upstreams {
         Ok(Upstreams { resolvers: resolvers.into(), has_search_domains, modified })
     }
 
-    /// Queries the resolvers in order and returns the first response.
+    /// Queries the resolvers in order and returns the first response, which may be that there are
+    /// no records. If none responds, returns the last failure.
     async fn look_up(&self, name: &Name, kind: RecordType) -> Result<Lookup, NetError> {
         let mut failure = NetError::from("no upstream resolver is configured");
-        let is_silent = |one: &&Upstream| one.timed_out.load(Ordering::Relaxed);
-        let limit =
-            |one| if is_silent(&one) { UNRESPONSIVE_UPSTREAM_TIMEOUT } else { UPSTREAM_TIMEOUT };
-        let first = self.resolvers.iter().map(|one| (one, limit(one)));
+        let is_silent = |upstream: &&Upstream| upstream.timed_out.load(Ordering::Relaxed);
+        let first_timeout = |upstream| {
+            if is_silent(&upstream) { UNRESPONSIVE_UPSTREAM_TIMEOUT } else { UPSTREAM_TIMEOUT }
+        };
+        let first_pass = self.resolvers.iter().map(|upstream| (upstream, first_timeout(upstream)));
 
         // If no other resolver responds, retry the unresponsive ones with the full timeout.
-        let again = self.resolvers.iter().filter(is_silent).map(|one| (one, UPSTREAM_TIMEOUT));
-        for (one, time_limit) in first.chain(again).collect::<Vec<_>>() {
-            let answer = timeout(time_limit, one.resolver.lookup(name.clone(), kind)).await;
-            let is_silent = matches!(&answer, Err(_) | Ok(Err(NetError::Timeout)));
-            one.timed_out.store(is_silent, Ordering::Relaxed);
+        let second_pass =
+            self.resolvers.iter().filter(is_silent).map(|upstream| (upstream, UPSTREAM_TIMEOUT));
+        // Collect the attempts first, because the loop changes which resolvers count as silent.
+        for (upstream, time_limit) in first_pass.chain(second_pass).collect::<Vec<_>>() {
+            let answer = timeout(time_limit, upstream.resolver.lookup(name.clone(), kind)).await;
+            let has_timed_out = matches!(&answer, Err(_) | Ok(Err(NetError::Timeout)));
+            upstream.timed_out.store(has_timed_out, Ordering::Relaxed);
 
             match answer {
                 Ok(Err(error)) if !matches!(error, NetError::Dns(DnsError::NoRecordsFound(_))) => {

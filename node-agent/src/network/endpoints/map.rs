@@ -43,6 +43,7 @@ pub(super) struct EndpointMap {
     /// The hosting node of each overlay IP address that this node's current assignment (desired
     /// state) mentions.
     assigned: BTreeMap<Ipv4Addr, Ipv4Addr>,
+    /// The Raft log index of the current assignment.
     generation: u64,
     /// The overlay IP addresses whose locations this node subscribes to, with `None` until a
     /// scheduler has reported the hosting node.
@@ -119,22 +120,25 @@ impl EndpointMap {
     pub(super) fn assign(&mut self, assignment: &Assignment) -> BTreeSet<Ipv4Addr> {
         let nodes = assignment.peers.values().map(|peer| (peer.overlay_ip, peer.underlay_ip));
         let tasks = assignment.tasks.values().map(|task| (task.ip, self.here));
-        let elsewhere = assignment.routes.iter().map(|(address, node)| (*address, *node));
-        let assigned: BTreeMap<_, _> = nodes.chain(tasks).chain(elsewhere).collect();
+        let migrating = assignment.routes.iter().map(|(address, node)| (*address, *node));
+        let assigned: BTreeMap<_, _> = nodes.chain(tasks).chain(migrating).collect();
         let before = std::mem::replace(&mut self.assigned, assigned);
-        let index = std::mem::replace(&mut self.generation, assignment.generation);
+        let previous_index = std::mem::replace(&mut self.generation, assignment.generation);
 
+        // Subscribe to the addresses that the assignment has dropped.
         for (address, node) in &before {
             if self.assigned.contains_key(address) {
                 continue;
             }
 
             let reported = match self.followed.get(address) {
-                Some(Some(reported)) if reported.index > index => Some(*reported),
+                // A scheduler has reported a location that is newer than the previous assignment.
+                Some(Some(reported)) if reported.index > previous_index => Some(*reported),
                 _ if *node == self.here => None,
-                _ => Some(ReportedLocation { node: *node, index }),
+                _ => Some(ReportedLocation { node: *node, index: previous_index }),
             };
             let is_followed = self.followed.insert(*address, reported).is_some();
+            // Subscribing again makes the scheduler repeat the location of an unknown address.
             if !is_followed || reported.is_none() {
                 self.unsent.subscribe.insert(*address);
             }

@@ -66,33 +66,34 @@ pub(super) async fn run_stream(
     events: mpsc::Sender<SubscriptionEvent>,
 ) {
     // Spreads the nodes over the schedulers.
-    let mut next: usize = machine.config.name.as_str().bytes().map(usize::from).sum();
+    let mut scheduler_index: usize = machine.config.name.as_str().bytes().map(usize::from).sum();
     let mut failures = 0_usize;
     let mut failed_rounds = 0_u32;
+    // The latest Raft log position that this node knows. A scheduler's log must contain it.
     let mut seen = None;
     loop {
         // Once another leader has admitted this node, its log is authoritative, even if it lacks
         // entries seen on an earlier stream.
         let assigned = node.assignment().position;
-        let is_current = |reported: &LogPosition| {
+        let has_same_leader = |reported: &LogPosition| {
             assigned.is_some_and(|assigned| assigned.leadership == reported.leadership)
         };
-        seen = LogPosition::latest([seen.filter(is_current), assigned]);
+        seen = LogPosition::latest([seen.filter(has_same_leader), assigned]);
 
         let schedulers = node.schedulers(&machine.config.schedulers);
-        let scheduler = schedulers[next % schedulers.len()];
+        let scheduler = schedulers[scheduler_index % schedulers.len()];
 
         // Accept stale data only after every scheduler has failed to provide current data.
         let accept_old = failures >= schedulers.len();
-        let ended = subscribe(&machine, scheduler, accept_old, &mut seen, &events).await;
-        let reason = ended
+        let outcome = subscribe(&machine, scheduler, accept_old, &mut seen, &events).await;
+        let reason = outcome
             .as_ref()
             .map_or_else(|error| format!("{error:#}"), |()| "the stream has ended".into());
 
         // The receiver outlives this future.
         let _ = events.send(SubscriptionEvent::Ended(format!("{scheduler}: {reason}"))).await;
 
-        match ended {
+        match outcome {
             Ok(()) => {
                 failures = 0;
                 failed_rounds = 0;
@@ -107,7 +108,8 @@ pub(super) async fn run_stream(
             }
         }
 
-        next += 1;
+        scheduler_index += 1;
+        // Back off each time that all schedulers have failed in a row.
         if failures > 0 && failures.is_multiple_of(schedulers.len()) {
             tokio::time::sleep(ROUND_BACKOFF.delay(failed_rounds)).await;
             failed_rounds = failed_rounds.saturating_add(1);
@@ -127,21 +129,26 @@ async fn subscribe(
 ) -> Result<()> {
     let channel =
         machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
-    let (requests, wished) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+    let (requests, request_queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let first =
         EndpointSubscription { seen: *seen, allow_stale, catalog: true, ..Default::default() };
     requests.send(first).await?;
 
     let mut client = EndpointServiceClient::new(channel);
-    let reported = timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(wished))).await;
-    let reported = reported.context("timed out waiting for the scheduler")??.into_inner();
+    let updates =
+        timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(request_queue))).await;
+    let updates = updates.context("timed out waiting for the scheduler")??.into_inner();
     let closed = CancellationToken::new();
     let handle = SubscriptionHandle { requests, _open: closed.clone().drop_guard() };
     events.send(SubscriptionEvent::Connected(handle)).await?;
 
-    listen(reported, &closed, seen, events).await
+    listen(updates, &closed, seen, events).await
 }
 
+/// Forwards a scheduler's updates to `events`, and advances `seen`, until the stream ends. The end
+/// counts as a success if the stream has delivered an update, unless a message was invalid.
+///
+/// `closed` fires when the resolver drops its [`SubscriptionHandle`] to give up on this scheduler.
 async fn listen(
     mut updates: Streaming<EndpointUpdate>,
     closed: &CancellationToken,
@@ -151,14 +158,14 @@ async fn listen(
     let mut has_received = false;
     loop {
         // Cancel-safe: if a partly read update is lost, the next scheduler sends it again.
-        let heard = tokio::select! {
-            heard = updates.message() => heard,
+        let received = tokio::select! {
+            received = updates.message() => received,
             () = closed.cancelled() => return Err(anyhow!(
                 "the node closed the stream, because the lookup of a task's IP address timed out \
                  or the cluster generation changed"
             )),
         };
-        match heard {
+        match received {
             Ok(Some(update)) => {
                 *seen = LogPosition::latest([*seen, update.position]);
                 events.send(SubscriptionEvent::Update(update)).await?;

@@ -57,6 +57,8 @@ struct Hook<'a> {
 impl Hook<'_> {
     /// Calls the hook for every change, and returns the last failure.
     async fn sync(&mut self) -> Result<()> {
+        // Forget the acquisitions of addresses that this node no longer holds for the same
+        // instance.
         let held = self.held();
         self.ips
             .acquired
@@ -65,8 +67,8 @@ impl Hook<'_> {
         self.seen.extend(held.iter().map(|(address, id)| (*address, (id.clone(), Instant::now()))));
 
         let mut result = Ok(());
-        for (address, (id, at)) in self.seen.clone() {
-            // An earlier call may have taken long.
+        for (address, (id, last_held_at)) in self.seen.clone() {
+            // Look again, because the hook's call for an earlier address may have taken long.
             let is_held = self.held().get(&address) == Some(&id);
             let is_first = !self.ips.acquired.borrow().contains_key(&address);
             let is_repeat_due =
@@ -74,7 +76,7 @@ impl Hook<'_> {
 
             if is_held && (is_first || is_repeat_due) {
                 result = self.acquire(address, id, is_first).await.and(result);
-            } else if !is_held && at.elapsed() >= RELEASE_DELAY {
+            } else if !is_held && last_held_at.elapsed() >= RELEASE_DELAY {
                 result = self.release(address, &id).await.and(result);
             }
         }
@@ -118,8 +120,9 @@ impl Hook<'_> {
         )
     }
 
+    /// Runs the hook once, with `acquire` or `release` as the `verb`.
     async fn call(&self, verb: &str, address: Ipv4Addr, id: &InstanceId) -> Result<()> {
-        let what = format!("`{} {verb} {address}`", self.program.display());
+        let command_line = format!("`{} {verb} {address}`", self.program.display());
         let mut command = Command::new(self.program);
         command.args([verb, &address.to_string()]).stdin(Stdio::null()).kill_on_drop(true);
         command
@@ -128,13 +131,13 @@ impl Hook<'_> {
 
         let output = timeout(HOOK_TIMEOUT, command.output())
             .await
-            .with_context(|| format!("{what} timed out"))?;
-        let output = output.with_context(|| format!("failed to run {what}"))?;
+            .with_context(|| format!("{command_line} timed out"))?;
+        let output = output.with_context(|| format!("failed to run {command_line}"))?;
         let stderr = String::from_utf8_lossy(&output.stderr);
 
         ensure!(
             output.status.success(),
-            "{what} failed ({}): {}",
+            "{command_line} failed ({}): {}",
             output.status,
             stderr.lines().last().unwrap_or_default()
         );

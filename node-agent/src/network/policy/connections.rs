@@ -61,8 +61,8 @@ impl KnownTasks {
 /// peer is left to reset them. UDP sockets are closed only if the task was removed, because
 /// datagrams reach a task that comes back.
 ///
-/// Runs for the lifetime of the agent, beside the firewall's loop: a starting container waits for
-/// that.
+/// Runs for the lifetime of the agent. It is separate from the firewall's loop, which it must not
+/// delay, because starting containers wait for that loop.
 pub(super) async fn close_departed(
     machine: Machine,
     node: NodeHandle,

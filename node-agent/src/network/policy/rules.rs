@@ -63,15 +63,19 @@ pub(super) fn rules(
     host: &HostPolicy,
 ) -> FirewallRules {
     let tasks: Vec<&TaskAssignment> = assignment.owned_and_incoming().collect();
-    let sealed =
+    let without_egress =
         tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
 
     // Treat migrating tasks as remote, so that a new connection works on whichever node the task
     // ends up.
-    let moving: BTreeSet<Ipv4Addr> =
+    let migrating: BTreeSet<Ipv4Addr> =
         assignment.migrations.values().map(|migration| migration.task.ip).collect();
-    let local_tasks: BTreeSet<Ipv4Addr> =
-        assignment.tasks.values().map(|task| task.ip).filter(|ip| !moving.contains(ip)).collect();
+    let local_tasks: BTreeSet<Ipv4Addr> = assignment
+        .tasks
+        .values()
+        .map(|task| task.ip)
+        .filter(|ip| !migrating.contains(ip))
+        .collect();
 
     let published: BTreeMap<_, _> = catalog
         .services
@@ -89,7 +93,7 @@ pub(super) fn rules(
         local_tasks: &local_tasks & &backends,
         instances: tasks.iter().map(|task| (task.instance().to_string(), task.ip)).collect(),
         ingress_restricted: ingress_restricted(&tasks, catalog),
-        egress_denied: sealed.collect(),
+        egress_denied: without_egress.collect(),
         nodes: catalog.nodes.iter().map(|(underlay, node)| (*underlay, node.ip)).collect(),
         schedulers: assignment.schedulers.clone(),
         allow_node_access: host.allow_node_access,
@@ -169,8 +173,7 @@ fn addresses_by_namespace(catalog: &Catalog) -> BTreeMap<&str, Vec<Ipv4Addr>> {
     addresses
 }
 
-/// Traffic from a published port has a node's source address, unless the task runs on the node that
-/// was dialed.
+/// Returns the IP addresses that may connect to a task whose `allowFrom` lists `peers`.
 fn allowed_sources(
     task: &TaskAssignment,
     peers: &BTreeSet<Peer>,
@@ -188,6 +191,8 @@ fn allowed_sources(
         }
     }
 
+    // Traffic from a published port has a node's source address, unless the task runs on the node
+    // that was dialed.
     let is_published = task.template.ports().any(|port| port.publish.is_some());
     if is_published || peers.contains(&Peer::Nodes) {
         admitted.extend(catalog.nodes.values().map(|node| node.ip));

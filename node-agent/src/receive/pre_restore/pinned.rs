@@ -47,24 +47,30 @@ impl<'a> PinnedPaths<'a> {
         Self { machine, bundle, receives_files, paths: BTreeMap::new() }
     }
 
-    /// Call this before the copy looks the paths up.
+    /// Records the current state of `paths` and their parents, which must not change from now on.
+    /// Call this before the copy looks them up.
     pub(super) fn add<'p>(&mut self, paths: impl IntoIterator<Item = &'p Path>) -> Result<()> {
         if !self.receives_files {
             return Ok(());
         }
 
-        let count = self.paths.len();
+        let count_before = self.paths.len();
         for path in paths {
             let is_new = |path: &&Path| path.parent().is_some() && !self.paths.contains_key(*path);
-            let new: Vec<_> = path.ancestors().take_while(is_new).collect();
-            ensure!(self.paths.len() + new.len() <= PATHS_MAX, Error::from(Unsupported::Size));
+            let new_paths: Vec<_> = path.ancestors().take_while(is_new).collect();
+            ensure!(
+                self.paths.len() + new_paths.len() <= PATHS_MAX,
+                Error::from(Unsupported::Size)
+            );
 
-            for path in new.into_iter().rev() {
+            // Parents go first, because `read` looks at the parent's entry.
+            for path in new_paths.into_iter().rev() {
                 self.paths.insert(path.to_owned(), self.read(path)?);
             }
         }
 
-        if self.paths.len() > count {
+        // Drop overlayfs' caches, so that the copy finds the paths as they were just recorded.
+        if self.paths.len() > count_before {
             self.machine.runtime.refresh_root(self.bundle)?;
         }
         Ok(())

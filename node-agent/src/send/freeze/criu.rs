@@ -54,6 +54,7 @@ impl FreezeEngine for CriuEngine {
         stopped: FrozenDump,
         scans: Scans,
     ) -> Result<(DumpedProcesses, HeldProcesses)> {
+        // The kernel charges CRIU's work to the containers, which must not hit their limits.
         for container in freeze.candidate.all() {
             container.member.raise_limits(&freeze.source.machine)?;
         }
@@ -61,12 +62,15 @@ impl FreezeEngine for CriuEngine {
             memory.loses_page = freeze.should_lose_page();
         }
 
+        // The agent sends the tracked memory itself while CRIU dumps, so CRIU must skip it.
         let excluded =
             self.memory.as_ref().map(|memory| memory.excluded(&scans)).unwrap_or_default();
-        let trackers = Arc::new(Mutex::new(self.memory));
-        let memory = send_memory(freeze, trackers.clone(), scans, self.postcopy_threshold_bytes);
+        let sender = Arc::new(Mutex::new(self.memory));
+        let memory = send_memory(freeze, sender.clone(), scans, self.postcopy_threshold_bytes);
 
-        let mut held = HeldProcesses::new(trackers);
+        // Dropping the sender lifts the write protection, which is slow, so it lives as long as the
+        // frozen task.
+        let mut held = HeldProcesses::new(sender);
         let criu = stopped.dump(&excluded)?;
         let DumpPhases { freeze: stop, dump, snapshot, memory_excluded } = criu.phases();
         held.criu = Some(criu);
@@ -85,7 +89,7 @@ impl FreezeEngine for CriuEngine {
                 ("snapshot", snapshot),
                 ("dump", dump.saturating_sub(snapshot)),
             ],
-            image_bytes: freeze.candidate.all().map(|one| size(&one.spec.images)).sum(),
+            image_bytes: freeze.candidate.all().map(|container| size(&container.spec.images)).sum(),
             memory,
         };
         Ok((dumped, held))

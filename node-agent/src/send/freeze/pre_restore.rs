@@ -79,6 +79,8 @@ impl FreezeEngine for Box<PreRestoreEngine> {
         ];
 
         let sender = Arc::new(Mutex::new(self.sender));
+        // Dropping the sender lifts the write protection, which is slow, so it lives as long as the
+        // frozen task.
         let held = HeldProcesses::new(sender.clone());
         let loses_page = freeze.should_lose_page();
         let memory = spawn_blocking(move || {
@@ -87,8 +89,9 @@ impl FreezeEngine for Box<PreRestoreEngine> {
             Ok(sender.source.memory_bytes())
         });
 
-        // CRIU's verification reads other interfaces of the kernel, so it is a second opinion.
-        for container in freeze.candidate.all().filter(|one| one.spec.checksums) {
+        // For `verify: contents`, record the same snapshot as with CRIU. It reads other interfaces
+        // of the kernel than pre-restore does, so it is an independent check.
+        for container in freeze.candidate.all().filter(|container| container.spec.checksums) {
             verify::record(&container.spec)?;
         }
         Ok((
@@ -96,6 +99,7 @@ impl FreezeEngine for Box<PreRestoreEngine> {
                 engine: MigrationEngine::PreRestore,
                 engine_reason: String::new(),
                 steps,
+                // A pre-restore writes no CRIU images.
                 image_bytes: 0,
                 memory,
             },

@@ -159,6 +159,8 @@ struct Stopped<E: FreezeEngine> {
 }
 
 impl Freeze {
+    /// Runs the steps of one attempt, and publishes in `progress` how far it has come. A failure
+    /// says whether the task still runs, stays frozen, or may be thawed for another attempt.
     #[instrument(name = "freeze", level = "debug", skip_all)]
     pub(super) fn run<E: FreezeEngine>(
         &self,
@@ -178,8 +180,8 @@ impl Freeze {
         };
         progress.send_replace(Stage::Stopped);
 
-        // This mostly waits for the disk and for RCU, and takes about as long as the next two
-        // steps.
+        // Start freezing the volumes now, unless the engine still has to write to them. That mostly
+        // waits for the disk and for RCU, and takes about as long as the next two steps.
         let volumes = if E::WRITES_TO_VOLUMES { None } else { trees.begin_freezing_volumes() };
 
         let (sockets, scanned) = match self.isolate(&packets, &mut engine) {
@@ -207,9 +209,11 @@ impl Freeze {
         }
     }
 
+    /// Does everything that can be done while the task still runs, to keep it out of the freeze.
     #[instrument(level = "debug", skip_all)]
     fn prepare<E: FreezeEngine>(&self, packets: &IncomingBuffer) -> Result<Prepared<E>> {
         let MigrationSource { machine, node, .. } = &self.source;
+        // The target's preparation and a quick search for blockers run beside the engine's start.
         let target_ready = tokio::spawn(self.stream.clone().announce_freeze());
         let priority = FreezePriority::new(machine, node, self.id());
         let needs_inspection = self.attempt.needs_inspection;
@@ -217,9 +221,9 @@ impl Freeze {
         let seems_migratable =
             spawn_blocking(move || !needs_inspection || candidate.seems_migratable());
 
-        for one in self.candidate.all() {
+        for part in self.candidate.all() {
             // From here on, a lease renewal doesn't thaw the container.
-            one.container.hold()?;
+            part.container.hold()?;
         }
         let engine = E::prepare(self)?;
         block_on(target_ready)?.context("the target failed to prepare for the freeze")?;
@@ -228,15 +232,19 @@ impl Freeze {
 
         // A task that is throttled by a CPU quota would take longer to freeze.
         self.throttle.lift()?;
+        // The limits are saved only now that the throttle is lifted, so that it isn't restored
+        // later.
         for container in self.candidate.all() {
             container.member.save_limits(machine)?;
         }
         // A previous attempt may have restored the I/O limits.
         lift_io_limits(machine, self.id());
+        // The quick search may have seen something transient, so only a second one can fail.
         if !seems_migratable {
             self.candidate.check_again()?;
         }
 
+        // Hold back new packets for a moment, so that the task accepts its pending connections.
         if !self.attempt.settle.is_zero() {
             block_on(machine.network()?.start_buffering_incoming(packets))?;
             thread::sleep(self.attempt.settle);
@@ -283,6 +291,8 @@ impl Freeze {
         self.candidate.check_shared_locks()
     }
 
+    /// Has the engine dump the task, and starts sending its last files and listing its connections.
+    /// Returns the dump, and what must be kept until the task is killed or thawed.
     #[instrument(level = "debug", skip_all)]
     fn dump<E: FreezeEngine>(
         &self,
@@ -299,12 +309,13 @@ impl Freeze {
         self.ensure_not_canceled()?;
 
         let sent_before = trees.sent_bytes();
-        let (on_dumped, dumped) = mpsc::channel();
-        let trees = spawn_blocking(move || trees.finish(volumes, &dumped));
+        let (dump_end_sender, dump_ended) = mpsc::channel();
+        let trees = spawn_blocking(move || trees.finish(volumes, &dump_ended));
         let flows = external_flows(&self.source, &self.candidate);
 
         let result = engine.dump(self, stopped.engine, checked);
-        let _has_stopped_waiting = on_dumped.send(());
+        // The thread that sends the files waits for this, even if the dump has failed.
+        let _has_stopped_waiting = dump_end_sender.send(());
         let (processes, held) = result?;
 
         let cost = FreezeCost {

@@ -27,18 +27,17 @@ pub(super) async fn attach(
     agent: &AgentService,
     mut requests: Streaming<AttachRequest>,
 ) -> Result<ResponseStream<AttachResponse>, Status> {
-    let Some(Message::Start(wanted)) =
-        requests.message().await?.and_then(|request| request.message)
+    let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message)
     else {
         return Err(Status::invalid_argument("the first message must specify the container"));
     };
 
-    let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
+    let chosen = SelectedContainer::find(agent, &start.task, &start.container)?;
     let container = chosen.running(agent).await?;
-    let ends = blocking(move || container.attach().context("failed to attach to the container"));
-    let ends = ends.await.map_err(rpc::internal)?;
-    let output = async_fd(ends.output)?;
-    let input = ends.input.map(async_fd).transpose()?;
+    let stdio = blocking(move || container.attach().context("failed to attach to the container"));
+    let stdio = stdio.await.map_err(rpc::internal)?;
+    let output = async_fd(stdio.output)?;
+    let input = stdio.input.map(async_fd).transpose()?;
     let attached = Attached { stdin: chosen.spec.stdin, tty: chosen.spec.tty };
 
     let (responses, receiver) = mpsc::channel(16);
@@ -57,12 +56,12 @@ pub(super) async fn attach(
         // A migration kills the container on the source. Don't report that as the application's
         // exit.
         let has_left = chosen.has_left(&assignment.borrow());
-        let last = match code {
+        let final_response = match code {
             _ if has_left => Err(Status::aborted("task is no longer on this node")),
             Some(code) => Ok(AttachResponse { message: Some(ResponseMessage::ExitCode(code)) }),
             None => Err(chosen.precondition_error("is no longer running")),
         };
-        let _ = responses.send(last).await;
+        let _ = responses.send(final_response).await;
     });
 
     Ok(receiver.into())

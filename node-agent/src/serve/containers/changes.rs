@@ -42,12 +42,13 @@ pub(super) async fn diff(
     Ok(changes.collect())
 }
 
+/// Creates an image on this node from a container's image, with its writable layer on top.
 pub(super) async fn commit(
     agent: &AgentService,
     request: CommitImageRequest,
 ) -> Result<StoredImage, Status> {
     let chosen = SelectedContainer::find(agent, &request.task, &request.container)?;
-    let commit = CommitOptions {
+    let options = CommitOptions {
         reference: new_name(&request.reference)?,
         created: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
         created_by: format!("clusterctl image commit {}", chosen.task.task),
@@ -55,18 +56,21 @@ pub(super) async fn commit(
     };
 
     let layer = read(agent, &chosen, pack).await?;
-    let expected = agent.images.clone();
-    let made = agent.machine.blocking(move |machine| {
+    let node_images = agent.images.clone();
+    let created = agent.machine.blocking(move |machine| {
         let base = chosen.task.image.context("image not found in the cluster")?;
         let base = machine.images.image(&base.digest.parse()?)?;
-        let made = machine.images.commit(&base, layer, &commit)?;
-        expected.pending_imports.insert(made.reference.pinned(&made.image.manifest).to_string());
-        Ok(made)
+        let created = machine.images.commit(&base, layer, &options)?;
+        // Protect the image from removal until the scheduler has assigned it to this node.
+        node_images
+            .pending_imports
+            .insert(created.reference.pinned(&created.image.manifest).to_string());
+        Ok(created)
     });
-    let made = made.await.map_err(rpc::internal)?;
+    let created = created.await.map_err(rpc::internal)?;
     images::refresh(&agent.images).await;
 
-    Ok(describe(&made))
+    Ok(describe(&created))
 }
 
 fn new_name(text: &str) -> Result<ImageReference, Status> {

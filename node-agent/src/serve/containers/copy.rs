@@ -35,6 +35,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 const MIGRATING_MESSAGE: &str =
     "is being migrated or removed; retry the copy once it is running on its new node";
 
+/// Streams a path in a container to the client as a tar archive. The last message has the copy
+/// helper's warnings, or its error.
 pub(super) async fn copy_out(
     agent: &AgentService,
     request: CopyOutRequest,
@@ -104,18 +106,18 @@ async fn finish(
     exit: impl Future<Output = std::io::Result<Output>>,
 ) -> Result<Vec<String>, Status> {
     let mut assignment = agent.node.watch_assignment();
-    let ended = tokio::select! {
+    let output = tokio::select! {
         // Cancel-safe: once its pipes are closed, the helper removes its incomplete file and exits.
         biased;
         _ = assignment.wait_for(|now| is_migrating_or_gone(chosen, now)) => {
             return Err(chosen.precondition_error(MIGRATING_MESSAGE));
         }
-        ended = exit => ended?,
+        output = exit => output?,
     };
 
-    match String::from_utf8_lossy(&ended.stderr).trim() {
-        warnings if ended.status.success() => Ok(warnings.lines().map(Into::into).collect()),
-        "" => Err(Status::internal(format!("copy helper failed with {}", ended.status))),
+    match String::from_utf8_lossy(&output.stderr).trim() {
+        warnings if output.status.success() => Ok(warnings.lines().map(Into::into).collect()),
+        "" => Err(Status::internal(format!("copy helper failed with {}", output.status))),
         reason => Err(Status::failed_precondition(reason)),
     }
 }

@@ -41,6 +41,8 @@ impl SentSignals {
     }
 }
 
+/// Sends the signal, unless this request is a retry of one that was sent. With `validate_only`,
+/// only checks that the container is running.
 pub(super) async fn signal(
     agent: &AgentService,
     request: &SignalRequest,
@@ -53,8 +55,9 @@ pub(super) async fn signal(
         return container.map(|_| SignalResponse {});
     }
 
-    // A retry succeeds even if its first attempt has ended the container. Nothing may be awaited
-    // between remembering a request and starting to send it, because the call can be canceled.
+    // A retry must succeed even if its first attempt has ended the container, so an error in
+    // `container` is left to `send`. Nothing may be awaited between remembering a request and
+    // starting to send it, because the call can be canceled.
     if agent.sent_signals.insert(request) {
         let sent = send(agent, container, number).await;
         sent.inspect_err(|_| agent.sent_signals.remove(request))?;

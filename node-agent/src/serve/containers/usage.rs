@@ -78,18 +78,19 @@ fn counters(machine: &Machine, chosen: &SelectedContainer) -> Result<Option<Cont
     }
 
     let usage = cgroup.usage()?;
-    let at_ms = boot_ms();
+    let uptime_ms = boot_ms();
+    // On a node without cgroup I/O accounting, sum up the processes' own counters.
     let io = usage.io.or_else(|| cgroup.process_io());
     let (received_bytes, sent_bytes) = cgroup.network_bytes().unzip();
-    let counter = |us| duration(Duration::from_micros(us));
+    let to_duration = |us| duration(Duration::from_micros(us));
 
     Ok(Some(ContainerStats {
         task: chosen.task.task.to_string(),
         container: chosen.spec.name.clone(),
         node: machine.config.name.to_string(),
-        node_uptime: from_ms(at_ms),
-        cpu_time: counter(usage.cpu_us),
-        throttled_time: counter(usage.throttled_us),
+        node_uptime: from_ms(uptime_ms),
+        cpu_time: to_duration(usage.cpu_us),
+        throttled_time: to_duration(usage.throttled_us),
         memory_bytes: usage.working_set_bytes,
         memory_limit_bytes: chosen.spec.resources.limits.memory.map(|limit| limit.0),
         pids: usage.pids,
@@ -97,8 +98,8 @@ fn counters(machine: &Machine, chosen: &SelectedContainer) -> Result<Option<Cont
         written_bytes: io.map(|io| io.written_bytes),
         received_bytes,
         sent_bytes,
-        cpu_pressure: usage.pressure.and_then(|pressure| counter(pressure.cpu_us)),
-        memory_pressure: usage.pressure.and_then(|pressure| counter(pressure.memory_us)),
-        io_pressure: usage.pressure.and_then(|pressure| counter(pressure.io_us)),
+        cpu_pressure: usage.pressure.and_then(|pressure| to_duration(pressure.cpu_us)),
+        memory_pressure: usage.pressure.and_then(|pressure| to_duration(pressure.memory_us)),
+        io_pressure: usage.pressure.and_then(|pressure| to_duration(pressure.io_us)),
     }))
 }

@@ -120,6 +120,7 @@ pub(super) fn write_section(out: &mut impl Write, kind: SectionKind, content: &[
 /// file.
 pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, Vec<u8>)>> {
     let mut head = [0; 9];
+    // The first byte is read alone, to tell the end of the file from a truncated section.
     match from.read(&mut head[..1])? {
         0 => return Ok(None),
         _ => from.read_exact(&mut head[1..]).context("checkpoint file is truncated")?,

@@ -68,7 +68,7 @@ impl ChainFile {
 
         let mut indexes = Vec::new();
         loop {
-            let at = file.stream_position()?;
+            let offset = file.stream_position()?;
             let Some((kind, content)) = read_section(&mut file)? else { break };
             ensure!(trailer.is_none(), "unexpected data after the checkpoint file's trailer");
             ensure!(
@@ -79,13 +79,15 @@ impl ChainFile {
             match kind {
                 SectionKind::Header => header = Some(parse(&content, "header")?),
                 SectionKind::Blocks => {
-                    sections.push((at, blocks));
+                    // Blocks are numbered across sections, so the count so far is the number of
+                    // this section's first block.
+                    sections.push((offset, blocks));
                     let count = u32::try_from(block_lengths(&content)?.0.len())?;
                     blocks =
                         blocks.checked_add(count).context("checkpoint file has too many blocks")?;
                 }
-                SectionKind::Recipe => recipes.push(at),
-                SectionKind::Index => indexes.push(at),
+                SectionKind::Recipe => recipes.push(offset),
+                SectionKind::Index => indexes.push(offset),
                 SectionKind::Trailer => trailer = Some(parse(&content, "trailer")?),
             }
         }
@@ -165,30 +167,33 @@ impl CheckpointChain {
     /// Returns all blocks that the checkpoint references, which an incremental checkpoint can
     /// reuse.
     pub(super) fn index(&mut self) -> Result<Vec<(BlockHash, BlockLocation)>> {
-        let mut all = Vec::new();
-        for at in self.files[0].indexes.clone() {
-            let content = self.files[0].section(at, SectionKind::Index)?;
+        let mut entries = Vec::new();
+        // `files[0]` is the checkpoint itself. Its bases follow, in the order of their `depth`.
+        for offset in self.files[0].indexes.clone() {
+            let content = self.files[0].section(offset, SectionKind::Index)?;
             let index = CheckpointIndex::decode(&*decompress(&content, SECTION_MAX)?)?;
-            let (hashes, rest) = index.hashes.as_chunks::<16>();
+            let (hashes, leftover) = index.hashes.as_chunks::<16>();
             let count: u64 = index.blocks.iter().map(|run| u64::from(run.count)).sum();
             ensure!(
-                rest.is_empty() && hashes.len() as u64 == count,
+                leftover.is_empty() && hashes.len() as u64 == count,
                 "checkpoint block index is malformed"
             );
-            all.extend(hashes.iter().copied().zip(decode_runs(&index.blocks)));
+            entries.extend(hashes.iter().copied().zip(decode_runs(&index.blocks)));
         }
 
         // A checkpoint that reused a missing block would be written without error, but couldn't be
         // restored.
-        let exists = |at: &BlockLocation| {
-            self.files.get(at.depth as usize).is_some_and(|file| at.number < file.blocks)
+        let exists = |location: &BlockLocation| {
+            self.files
+                .get(location.depth as usize)
+                .is_some_and(|file| location.number < file.blocks)
         };
         ensure!(
-            all.iter().all(|(_, at)| exists(at)),
+            entries.iter().all(|(_, location)| exists(location)),
             "checkpoint block index refers to a missing block"
         );
 
-        Ok(all)
+        Ok(entries)
     }
 
     /// Replays the checkpoint as the message stream that a migration source would send, in the same
@@ -244,30 +249,32 @@ impl CheckpointChain {
         }
     }
 
-    fn decoded_section(&mut self, depth: usize, at: u64) -> Result<Arc<DecodedSection>> {
-        let key = (depth, at);
-        if let Some((_, unpacked)) = self.cache.iter().find(|(cached, _)| *cached == key) {
-            return Ok(unpacked.clone());
+    /// Returns the decompressed data blocks of the section at `offset` in the file at `depth` of
+    /// the chain. The most recently decoded sections are cached.
+    fn decoded_section(&mut self, depth: usize, offset: u64) -> Result<Arc<DecodedSection>> {
+        let key = (depth, offset);
+        if let Some((_, decoded)) = self.cache.iter().find(|(cached, _)| *cached == key) {
+            return Ok(decoded.clone());
         }
 
-        let content = self.files[depth].section(at, SectionKind::Blocks)?;
-        let (lengths, from) = block_lengths(&content)?;
+        let content = self.files[depth].section(offset, SectionKind::Blocks)?;
+        let (lengths, data_offset) = block_lengths(&content)?;
         let mut starts = vec![0];
         for length in lengths {
             starts.push(starts.last().copied().unwrap_or(0) + length as usize);
         }
 
-        let bytes = Bytes::from(decompress(&content[from..], BLOCKS_MAX)?);
+        let bytes = Bytes::from(decompress(&content[data_offset..], BLOCKS_MAX)?);
         ensure!(
             starts.last() == Some(&bytes.len()),
             "checkpoint block lengths do not match the size of the decompressed section"
         );
 
-        let unpacked = Arc::new(DecodedSection { starts, bytes });
-        self.cache.push_front((key, unpacked.clone()));
+        let decoded = Arc::new(DecodedSection { starts, bytes });
+        self.cache.push_front((key, decoded.clone()));
         self.cache.truncate(CACHED_SECTIONS);
 
-        Ok(unpacked)
+        Ok(decoded)
     }
 }
 

@@ -29,10 +29,11 @@ pub(crate) async fn sync_store(checkpoints: Checkpoints) {
     let mut assignment = checkpoints.node.watch_assignment();
     loop {
         let assigned = assignment.borrow_and_update().clone();
-        let mut missed = false;
-        // Remove files only on an assignment from a leader: the persisted assignment may be stale.
+        let mut needs_retry = false;
+        // Remove files only on an assignment from a leader. Generation 0 is the persisted
+        // assignment, which may be stale.
         if assigned.generation > 0 {
-            missed |= !remove_unassigned(&checkpoints, &assigned.checkpoints).await;
+            needs_retry |= !remove_unassigned(&checkpoints, &assigned.checkpoints).await;
         }
 
         for wanted in assigned.checkpoints.values() {
@@ -41,14 +42,14 @@ pub(crate) async fn sync_store(checkpoints: Checkpoints) {
                     checkpoint = %wanted.checkpoint,
                     "failed to fetch checkpoint: {error:#}"
                 );
-                missed = true;
+                needs_retry = true;
             }
         }
 
         tokio::select! {
             // Cancel-safe: if the timer fires first, the next call still sees the change.
             changed = assignment.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(CHECKPOINT_RETRY_DELAY), if missed => {}
+            () = tokio::time::sleep(CHECKPOINT_RETRY_DELAY), if needs_retry => {}
         }
     }
 }
@@ -69,21 +70,22 @@ pub(crate) async fn refresh(checkpoints: &Checkpoints) {
 }
 
 /// Removes unassigned checkpoint files, except for recent imports. Returns `false` if a retry is
-/// needed.
+/// needed: a removal failed, or an import that was spared may yet expire without being assigned.
 async fn remove_unassigned(
     checkpoints: &Checkpoints,
     assigned: &BTreeMap<CheckpointName, CheckpointAssignment>,
 ) -> bool {
     checkpoints.expected.prune(|name| assigned.contains_key(name));
-    let expected = checkpoints.expected.all();
-    let mut others: Vec<CheckpointName> = checkpoints.digests.borrow().keys().cloned().collect();
-    others.retain(|name| !assigned.contains_key(name) && !expected.contains(name));
-    if others.is_empty() {
-        return expected.is_empty();
+    let pending_imports = checkpoints.expected.all();
+    let mut unassigned: Vec<CheckpointName> =
+        checkpoints.digests.borrow().keys().cloned().collect();
+    unassigned.retain(|name| !assigned.contains_key(name) && !pending_imports.contains(name));
+    if unassigned.is_empty() {
+        return pending_imports.is_empty();
     }
 
     let removed = checkpoints.blocking(move |store| {
-        others.iter().try_for_each(|name| {
+        unassigned.iter().try_for_each(|name| {
             tracing::info!(
                 checkpoint = %name,
                 "removing checkpoint that is not assigned to this node"
@@ -97,7 +99,7 @@ async fn remove_unassigned(
     }
 
     refresh(checkpoints).await;
-    removed.is_ok() && expected.is_empty()
+    removed.is_ok() && pending_imports.is_empty()
 }
 
 /// Returns the paths of a checkpoint's file and of all its bases, newest first. Fetches any that
@@ -153,6 +155,8 @@ async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment
     }
 }
 
+/// Downloads a checkpoint's file from the agent at the address `holder`, verifies it, and adds it
+/// to this node's store.
 async fn fetch(
     checkpoints: &Checkpoints,
     holder: &str,
@@ -165,14 +169,14 @@ async fn fetch(
     let request = FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone() };
     let mut chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?.into_inner();
     let temp_file = checkpoints.store.temp_file()?;
-    let mut to = create(&temp_file)?;
+    let mut output = create(&temp_file)?;
 
-    let mut left = file.size_bytes;
+    let mut bytes_left = file.size_bytes;
     while let Some(chunk) = chunks.message().await.map_err(rpc::remote_error)? {
-        left = left
+        bytes_left = bytes_left
             .checked_sub(chunk.data.len() as u64)
             .context("peer sent more data than the checkpoint file's size")?;
-        tokio::task::block_in_place(|| to.write_all(&chunk.data))
+        tokio::task::block_in_place(|| output.write_all(&chunk.data))
             .context("failed to write the checkpoint file")?;
     }
 
@@ -180,7 +184,7 @@ async fn fetch(
     let file = file.clone();
     checkpoints
         .blocking(move |store| {
-            verify_received(&to, &temp_file, &file)?;
+            verify_received(&output, &temp_file, &file)?;
             store.commit(&temp_file, &name, &file)
         })
         .await

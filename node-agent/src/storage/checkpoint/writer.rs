@@ -77,6 +77,8 @@ impl CheckpointWriter {
     /// Fails if the message is empty, compressed or a memfd, or if the file can't be written. After
     /// a write error, the checkpoint is incomplete and must be discarded.
     pub fn put(&mut self, mut request: MigrateRequest) -> Result<()> {
+        // Bulk data is taken out of the message and stored as deduplicated blocks. The rest of the
+        // message goes into the *recipe*, the list from which a reader rebuilds the stream.
         let blocks = match request.message.as_mut() {
             Some(Message::Pages(pages)) => {
                 self.content(ContentType::Memory, pages.coding, &mut pages.data)?
@@ -120,12 +122,15 @@ impl CheckpointWriter {
         split_blocks(content, &data).into_iter().map(|block| self.block(block)).collect()
     }
 
+    /// Returns the location of a block with this content. Stores the block only if neither this
+    /// file nor its bases have one.
     fn block(&mut self, block: &[u8]) -> Result<BlockLocation> {
         let hash = hash(block);
         if let Some(location) = self.index.find(&hash) {
             return Ok(location);
         }
 
+        // Depth 0 is this file, as opposed to one of its bases.
         let location = BlockLocation { depth: 0, number: self.next };
         self.next = self.next.checked_add(1).context("checkpoint has too many blocks")?;
         self.index.add(hash, location);

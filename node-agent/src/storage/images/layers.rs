@@ -109,19 +109,21 @@ impl ImageFetch<'_> {
         self.machine.blocking(finish).await.map_err(explain_full_disk)
     }
 
+    /// Fails if downloading `blob_bytes` would exceed the size limit for images, or use up disk
+    /// space that is reserved.
     fn check_free_space(&self, blob_bytes: u64) -> Result<()> {
-        let most = self.machine.limits.image.max_bytes;
+        let max_bytes = self.machine.limits.image.max_bytes;
         ensure!(
-            blob_bytes <= most,
-            "image size exceeds the limit of {most} bytes (`limits.image`)"
+            blob_bytes <= max_bytes,
+            "image size exceeds the limit of {max_bytes} bytes (`limits.image`)"
         );
 
         let root = self.machine.images.root();
         let reserve = &self.machine.limits.reserve;
         let free = reserve.free_bytes().path_context("get the free space of", root)?;
 
-        // Image metadata doesn't record a layer's unpacked size. Use the blob size as a lower
-        // bound.
+        // Unpacking needs space in addition to the blobs. Image metadata doesn't record a layer's
+        // unpacked size, so use the blob size as a lower bound.
         let needed = blob_bytes.saturating_mul(1 + u64::from(self.unpack));
         let free = free.saturating_sub(reserve.bytes);
         ensure!(
@@ -136,9 +138,13 @@ impl ImageFetch<'_> {
         Ok(())
     }
 
+    /// Downloads one layer, trying the origins in order. If all of them fail, returns the last
+    /// one's error.
     async fn layer(&self, ingest: &Arc<ImageIngest>, layer: &Layer) -> Result<()> {
         let store = ingest.clone();
         let blob = layer.blob.clone();
+        // This waits for any other download of the same layer, and gives `None` if the store has
+        // the layer by then.
         let Some(_claim) = blocking(move || Ok(store.claim(&blob)?)).await? else {
             self.progress.set_transferred(&layer.blob.digest, layer.blob.size);
             return Ok(());
@@ -181,14 +187,14 @@ impl ImageFetch<'_> {
     ) -> Result<(), LayerError> {
         let chunks = origin.open(&layer.blob).await.map_err(LayerError::Unavailable)?;
         self.progress.set_transferred(&layer.blob.digest, 0);
-        let (to_disk, mut arrived) = mpsc::channel(MAX_BUFFERED_CHUNKS);
+        let (to_disk, mut from_network) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         let ingest = ingest.clone();
         let wanted = layer.clone();
         let unpack = self.unpack;
         let limits = self.machine.limits.image;
 
         let storing = tokio::task::spawn_blocking(move || {
-            let chunks = std::iter::from_fn(move || arrived.blocking_recv());
+            let chunks = std::iter::from_fn(move || from_network.blocking_recv());
             if unpack {
                 ingest.add_layer(&wanted, &limits, chunks)
             } else {
@@ -196,9 +202,10 @@ impl ImageFetch<'_> {
             }
         });
 
-        let passed = self.forward_chunks(&layer.blob.digest, chunks, to_disk).await;
+        let downloaded = self.forward_chunks(&layer.blob.digest, chunks, to_disk).await;
         let stored = storing.await.map_err(|panic| LayerError::Fatal(panic.into()))?;
-        passed.map_err(LayerError::Unavailable)?;
+        // A broken download also fails to be stored, so its error is checked first.
+        downloaded.map_err(LayerError::Unavailable)?;
         stored.map_err(|error| match error {
             IngestError::Mismatch { .. } => LayerError::Corrupt(error),
             IngestError::Write(_) | IngestError::Unpack(_) => LayerError::Fatal(error.into()),

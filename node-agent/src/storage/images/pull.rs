@@ -35,21 +35,28 @@ pub(crate) async fn pull(
     progress: &ProgressTracker,
 ) -> Result<wire::StoredImage> {
     let wanted = PullSpec::parse(request)?;
-    let reading =
+    let open_for_pull =
         |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.for_pull(&source.name)));
-    let repositories = request.repositories.iter().map(reading).collect::<Result<Vec<_>>>()?;
-    let (first, (image, documents)) = resolve_first(&repositories, &wanted, progress).await?;
+    let repositories =
+        request.repositories.iter().map(open_for_pull).collect::<Result<Vec<_>>>()?;
+    let (resolved_index, (image, documents)) =
+        resolve_first(&repositories, &wanted, progress).await?;
+    // Layers come from other nodes if possible. The repositories before `resolved_index` are
+    // mirrors that have just failed, so they are left out.
     let peers = request
         .peers
         .iter()
         .map(|address| Peer::new(&images.machine, address).map(LayerOrigin::Node));
     let mut origins = peers.collect::<Result<Vec<_>>>()?;
-    origins.extend(repositories.into_iter().skip(first).map(LayerOrigin::Registry));
+    origins.extend(repositories.into_iter().skip(resolved_index).map(LayerOrigin::Registry));
     let reference = wanted.reference;
-    let _sweep = GcGuard(images.pull_ended.clone());
+    // However the pull ends, the files that no image references are collected afterward.
+    let _gc_guard = GcGuard(images.pull_ended.clone());
     ImageFetch { machine: &images.machine, origins: &origins, progress, unpack: true }
         .run(&reference, &image, documents)
         .await?;
+    // Protect the image from removal until the scheduler has assigned it to this node. An image
+    // that is pulled by digest is assigned only once a workload uses it.
     let pinned = reference.pinned(&image.manifest).to_string();
     match reference.digest() {
         Some(_) => images.pending_imports.insert_with_timeout(pinned, UNUSED_DIGEST_TIMEOUT),
@@ -94,8 +101,10 @@ impl PullSpec {
              image instead"
         );
 
-        let own = request.repositories.last().and_then(|own| own.registry.as_ref());
-        let pem = own.map(|own| &own.keys_pem).filter(|pem| !pem.is_empty());
+        // The last repository is the image's own registry. Its signing keys apply to the mirrors
+        // too.
+        let origin_registry = request.repositories.last().and_then(|last| last.registry.as_ref());
+        let pem = origin_registry.map(|registry| &registry.keys_pem).filter(|pem| !pem.is_empty());
         let keys = pem.map(|pem| TrustedKeys::from_pem(pem)).transpose()?;
         Ok(PullSpec { reference, platform, keys, suggests_tags: request.suggest_tags })
     }
@@ -121,26 +130,28 @@ async fn resolve_first(
 /// Fetches and verifies the image's manifest and config. A missing required signature fails here,
 /// before any layer is downloaded.
 async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, ImageDocuments)> {
-    let named = fetch_manifest(repository, wanted).await?;
-    let chosen = match named.manifest.select_platform(&wanted.platform)? {
+    // The reference names either the image's manifest, or an index with a manifest per platform.
+    let referenced = fetch_manifest(repository, wanted).await?;
+    let for_platform = match referenced.manifest.select_platform(&wanted.platform)? {
         Some(entry) => repository.manifest(&entry.digest.to_string()).await?,
-        None => named.clone(),
+        None => referenced.clone(),
     };
 
     if let Some(keys) = &wanted.keys {
-        let mut digests = vec![named.digest, chosen.digest.clone()];
+        let mut digests = vec![referenced.digest, for_platform.digest.clone()];
         digests.dedup();
         repository.verify(&digests, keys).await?;
     }
 
     let mut documents = ImageDocuments::default();
-    documents.add(fetch_config(repository, &chosen).await?);
-    documents.add(chosen.bytes);
+    documents.add(fetch_config(repository, &for_platform).await?);
+    documents.add(for_platform.bytes);
+    // An image that is pulled by digest keeps that digest, even if it is the index's.
     if wanted.reference.digest().is_some() {
-        documents.add(named.bytes);
+        documents.add(referenced.bytes);
     }
 
-    Ok((documents.image(wanted.reference.digest().unwrap_or(&chosen.digest))?, documents))
+    Ok((documents.image(wanted.reference.digest().unwrap_or(&for_platform.digest))?, documents))
 }
 
 /// Fetches the manifest or index for a reference. If the tag is not found, the error may suggest

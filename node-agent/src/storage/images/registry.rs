@@ -105,10 +105,10 @@ pub(crate) async fn push(
             .await
     };
 
-    let advised = |error| with_hint(repository.host(), error);
+    let add_hint = |error| with_hint(repository.host(), error);
     let uploads = stream::iter(blobs).map(upload).buffer_unordered(MAX_PARALLEL_UPLOADS);
-    uploads.try_collect::<()>().await.map_err(advised)?;
-    repository.push_manifest(tag, &manifest).await.map_err(advised)?;
+    uploads.try_collect::<()>().await.map_err(add_hint)?;
+    repository.push_manifest(tag, &manifest).await.map_err(add_hint)?;
 
     let reference = request.reference.clone();
     let digest = image.platform_manifest_digest().to_string();
@@ -175,6 +175,7 @@ pub(super) fn with_hint(host: &str, error: impl Into<anyhow::Error>) -> anyhow::
         }
         Some(_) | None => return error.context(host.to_owned()),
     };
+    // `RegistryUnreachable` keeps a type of its own, so that the scheduler can try another node.
     let cause = format!("{host}: {error:#}");
     match error.downcast_ref() {
         Some(RegistryError::Unreachable(_)) => RegistryUnreachable { cause, advice }.into(),

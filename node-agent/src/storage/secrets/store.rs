@@ -89,6 +89,7 @@ impl SecretStore {
 
         let mut mounts = Vec::new();
         for (number, file) in container.files.iter().enumerate() {
+            // One key becomes a file, and all keys a directory, which goes on the second tmpfs.
             let tmpfs = if file.source.key.is_some() { &self.root } else { &self.directories };
             let path = tmpfs.join(format!("{instance}/{}/{number}", container.name));
             let writer = Writer { file, content: &contents[&file.source], root_id: *root_id };

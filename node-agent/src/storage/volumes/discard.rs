@@ -23,21 +23,23 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
         remove_forgotten_bases(machine, &previous, &assigned).await;
         previous = assigned.clone();
 
-        let (gone, mut missed) = discard_ordered(machine, &assigned).await;
+        let (gone, mut needs_retry) = discard_ordered(machine, &assigned).await;
         publish(discarded, gone);
 
+        // A base is an outdated copy of a volume, which is kept only to shorten a later transfer.
+        // It must never be mounted as it is.
         for dir in assigned.volumes.keys().filter(|dir| is_unused_base(&assigned, dir)) {
             let node = node.clone();
             let dir = dir.clone();
             let marked =
                 machine.blocking(move |machine| mark_incomplete(machine, &node, &dir)).await;
-            missed |= marked.is_err();
+            needs_retry |= marked.is_err();
         }
 
         tokio::select! {
             // Cancel-safe: if the timer fires first, the next call still sees the change.
             changed = assignment.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(DISCARD_RETRY_DELAY), if missed => {}
+            () = tokio::time::sleep(DISCARD_RETRY_DELAY), if needs_retry => {}
         }
     }
 }
@@ -46,10 +48,11 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
 /// remains.
 async fn discard_ordered(machine: &Machine, assigned: &Assignment) -> (BTreeSet<VolumeDir>, bool) {
     let mut gone = BTreeSet::new();
-    let mut missed = false;
-    // Delete volumes only on an assignment from a leader: the persisted assignment may be stale.
+    let mut any_remains = false;
+    // Delete volumes only on an assignment from a leader. Generation 0 is the persisted assignment,
+    // which may be stale.
     if assigned.generation == 0 {
-        return (gone, missed);
+        return (gone, any_remains);
     }
 
     for (dir, action) in &assigned.volumes {
@@ -64,11 +67,11 @@ async fn discard_ordered(machine: &Machine, assigned: &Assignment) -> (BTreeSet<
             }
             Err(error) => {
                 tracing::debug!(volume = %dir, "failed to remove volume: {error:#}");
-                missed = true;
+                any_remains = true;
             }
         }
     }
-    (gone, missed)
+    (gone, any_remains)
 }
 
 fn is_unused_base(assignment: &Assignment, dir: &VolumeDir) -> bool {

@@ -50,6 +50,8 @@ pub(crate) fn export(
     stream_from_thread(rpc::aborted, move |to| send(&volumes, &dirs, to))
 }
 
+/// Writes an archive of volumes to `to`. `dirs` is keyed by the name that each volume gets in the
+/// archive. Blocks, so it must run on a worker thread.
 fn send(
     volumes: &VolumeService,
     dirs: &BTreeMap<String, VolumeDir>,
@@ -57,6 +59,7 @@ fn send(
 ) -> Result<()> {
     let machine = &volumes.machine;
     let started = Instant::now();
+    // A migration or a checkpoint freezes the task's volumes too, so wait until it is over.
     let is_busy =
         |dir| local_volume(machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir);
     while dirs.values().any(is_busy) {
@@ -76,6 +79,7 @@ fn send(
         .values()
         .map(|dir| snapshot_input(volumes, dir, |local| local.track(&volumes.node).map(unshared)))
         .collect::<Result<_>>()?;
+    // The volumes belong to one task, so any of them identifies the I/O limits to lift.
     let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?
         .lifting_io_limits(machine, dirs.values().next());
     let mut out = chunk_writer(to, |data| Ok(Chunk { data }));
@@ -216,6 +220,7 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
     stream.read_exact(&mut names).context("failed to read the archive header")?;
     let names = String::from_utf8_lossy(&names);
     let mut names: Vec<&str> = names.split('\n').collect();
+    // If the request has a volume name, it replaces the one in the archive.
     if !name.is_empty() {
         ensure!(
             names.len() == 1,

@@ -24,17 +24,19 @@ pub(super) async fn run(volumes: &VolumeService) {
     }
 }
 
+/// Reports the replica in `dir` as missing if it has no image, and withdraws that report once it
+/// has one.
 async fn check(volumes: &VolumeService, dir: &VolumeDir) {
-    let before = volumes.replicated.borrow().get(dir).cloned();
+    let reported = volumes.replicated.borrow().get(dir).cloned();
     let image = local_volume(&volumes.machine, dir).image();
     let Ok(exists) = tokio::fs::try_exists(image).await else { return };
-    if exists && before != Some(ReplicationOutcome::Missing) {
+    if exists && reported != Some(ReplicationOutcome::Missing) {
         return;
     }
 
     volumes.replicated.send_modify(|outcomes| {
-        if outcomes.get(dir) != before.as_ref() {
-            // A snapshot has just been stored.
+        if outcomes.get(dir) != reported.as_ref() {
+            // A snapshot was stored while the disk was being checked, so `exists` is outdated.
             return;
         }
 

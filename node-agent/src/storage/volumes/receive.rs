@@ -52,7 +52,9 @@ pub(crate) async fn receive(
     // starts using the replica.
     let reassigned = async move {
         let has_changed = |now: &Assignment| {
-            watched.iter().any(|one| assigned_size(now, &one.dir, &source) != Some(one.size_bytes))
+            watched
+                .iter()
+                .any(|member| assigned_size(now, &member.dir, &source) != Some(member.size_bytes))
         };
         let _ = assignment.wait_for(|now| has_changed(now)).await;
     };
@@ -76,6 +78,7 @@ pub(crate) async fn receive(
     Ok(stream.into())
 }
 
+/// Fails unless this node is assigned to store the replica `member` for the node `source`.
 fn assigned_replica(
     assignment: &Assignment,
     member: &ReplicaMember,
@@ -83,12 +86,12 @@ fn assigned_replica(
 ) -> Result<AssignedReplica, Status> {
     let dir: VolumeDir =
         member.dir.parse().map_err(|_| Status::invalid_argument("invalid replica name"))?;
-    let unknown = || {
+    let not_assigned = || {
         Status::failed_precondition(format!(
             "replica {dir} from {source} is not assigned to this node"
         ))
     };
-    let size_bytes = assigned_size(assignment, &dir, source).ok_or_else(unknown)?;
+    let size_bytes = assigned_size(assignment, &dir, source).ok_or_else(not_assigned)?;
 
     Ok(AssignedReplica {
         dir,
@@ -111,6 +114,8 @@ fn assigned_size(assignment: &Assignment, dir: &VolumeDir, source: &NodeName) ->
     }
 }
 
+/// Tells the source what the replicas already have, then stores each snapshot in `stream` until it
+/// ends. A snapshot is committed for all the replicas together.
 fn receive_snapshots(
     volumes: &VolumeService,
     members: &[AssignedReplica],
@@ -126,6 +131,7 @@ fn receive_snapshots(
         respond(responses, ResponseMessage::HasSnapshot(replica.image().is_some()))?;
     }
 
+    // A baseline describes a replica's content, so that the source sends only what differs.
     let mut baselines = rpc::chunk_writer(responses, |chunk| {
         Ok(ReplicateVolumeResponse { message: Some(ResponseMessage::Baseline(chunk)) })
     });
@@ -140,6 +146,7 @@ fn receive_snapshots(
             Ok(group[index].receive(round).map(drop)?)
         })?;
 
+        // The assignment may have changed while the snapshot was arriving.
         let assignment = volumes.node.assignment();
         for member in members {
             let is_kept =

@@ -80,25 +80,30 @@ pub(super) async fn run(volumes: &VolumeService) {
             .retain(|path| volume_dir(path).is_some_and(|dir| assigned.volumes.contains_key(&dir)));
 
         // Dropping its guard cancels a replicator.
-        sending.retain(|group, (order, _)| wanted.get(group) == Some(order));
-        let is_sent = |dir: &VolumeDir| {
-            sending.values().flat_map(|(order, _)| &order.members).any(|one| one.replica == *dir)
+        sending.retain(|group, (spec, _)| wanted.get(group) == Some(spec));
+        let is_being_sent = |dir: &VolumeDir| {
+            sending
+                .values()
+                .flat_map(|(spec, _)| &spec.members)
+                .any(|member| member.replica == *dir)
         };
 
+        // Forget the status of the replicas that this node neither updates nor stores any more.
         volumes.replicated.send_modify(|outcomes| {
             outcomes.retain(|dir, _| {
-                is_sent(dir) || assigned.volumes.get(dir).is_some_and(VolumeAction::is_replica)
+                is_being_sent(dir)
+                    || assigned.volumes.get(dir).is_some_and(VolumeAction::is_replica)
             });
         });
 
-        for (group, order) in wanted {
+        for (group, wanted_spec) in wanted {
             if let Entry::Vacant(entry) = sending.entry(group) {
                 let volumes = volumes.clone();
-                let spec = order.clone();
+                let spec = wanted_spec.clone();
                 let cancel = CancellationToken::new();
                 let guard = cancel.clone().drop_guard();
                 tasks.spawn(Replicator { volumes, spec, cancel, failures: Arc::default() }.run());
-                entry.insert((order, guard));
+                entry.insert((wanted_spec, guard));
             }
         }
 
@@ -129,13 +134,13 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
             continue;
         };
 
-        // The migration takes over the sender, and sends the next snapshot.
+        // While the task migrates to the replica's node, the migration updates the replica itself.
         if assignment.migrates_into(replica_dir) {
             continue;
         }
 
         let interval = Duration::from_millis(*interval_ms);
-        let order = ReplicationSpec {
+        let spec = ReplicationSpec {
             node: node.clone(),
             to: *to,
             interval,
@@ -149,7 +154,7 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
             generation: *generation,
             unused_size_bytes: *unused_size_bytes,
         };
-        specs.entry(group.clone()).or_insert(order).members.push(member);
+        specs.entry(group.clone()).or_insert(spec).members.push(member);
     }
 
     specs
@@ -247,40 +252,43 @@ impl Replicator {
     /// Returns the delay before the next connection.
     async fn connect(&self) -> Result<Duration> {
         let machine = &self.volumes.machine;
-        let order = &self.spec;
+        let spec = &self.spec;
         let this = self.clone();
         if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
             return Ok(VOLUME_POLL_INTERVAL);
         }
 
-        let mut peer = rpc::peer_client(machine, &order.node, order.to)?;
+        let mut peer = rpc::peer_client(machine, &spec.node, spec.to)?;
         let this = self.clone();
         let (inputs, group) = machine.blocking(move |machine| this.open_volumes(machine)).await?;
 
-        let (to, messages) = mpsc::channel(4);
-        to.send(request(Message::Group(group)))
+        let (requests, request_queue) = mpsc::channel(4);
+        requests
+            .send(request(Message::Group(group)))
             .await
             .context("failed to start the replication stream")?;
 
-        let answers = self
+        let responses = self
             .cancel
-            .run_until_cancelled(peer.replicate_volume(ReceiverStream::new(messages)))
+            .run_until_cancelled(peer.replicate_volume(ReceiverStream::new(request_queue)))
             .await
             .context("replication canceled")?;
-        let mut answers = answers.map_err(rpc::remote_error)?.into_inner();
+        let mut responses = responses.map_err(rpc::remote_error)?.into_inner();
         let this = self.clone();
 
         machine
             .blocking(move |machine| {
-                let snapshotter = this.resync(machine, inputs, &mut answers)?;
-                this.send_all(machine, snapshotter, &to, &mut answers)
+                let snapshotter = this.resync(machine, inputs, &mut responses)?;
+                this.send_all(machine, snapshotter, &requests, &mut responses)
             })
             .await?;
 
-        Ok(if order.idle { order.interval } else { RECONNECT_DELAY })
+        // No task can write to idle volumes, so there is no hurry to send another snapshot.
+        Ok(if spec.idle { spec.interval } else { RECONNECT_DELAY })
     }
 
-    /// Finds out what the replicas lack.
+    /// Reads what the replicas already have from `responses`. Returns a snapshotter that sends only
+    /// what they lack.
     fn resync(
         &self,
         machine: &Machine,
@@ -288,7 +296,9 @@ impl Replicator {
         responses: &mut Streaming<ReplicateVolumeResponse>,
     ) -> Result<Snapshotter> {
         for member in &self.spec.members {
-            // The assignment may be outdated, so the replica must be empty too.
+            // A volume that no task has used may have no image yet, and is then sent as an empty
+            // file system. The assignment that calls it unused may be outdated, so this is done
+            // only if the replica has no snapshot either.
             if self.next_response(responses)? == ResponseMessage::HasSnapshot(false)
                 && let Some(size_bytes) = member.unused_size_bytes
             {
@@ -323,7 +333,8 @@ impl Replicator {
         loop {
             let started = Instant::now();
             let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());
-            // If the other node closed the stream, its response has the reason.
+            // Wait until the replicas have committed the snapshot. If sending failed because the
+            // other node closed the stream, its response has the reason.
             if sent.is_ok() || to.is_closed() {
                 let ResponseMessage::Stored(_) = self.next_response(responses)? else {
                     bail!("unexpected response from the replica's node")
@@ -334,6 +345,8 @@ impl Replicator {
             snapshotter.confirm();
             self.record_success();
 
+            // Idle volumes need only one snapshot. After a pause, an unmount or a resize, the next
+            // snapshot needs a new connection.
             if self.spec.idle
                 || !self.wait_for_next(machine, started)
                 || !snapshotter.is_incremental()

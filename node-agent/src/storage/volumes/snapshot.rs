@@ -130,6 +130,8 @@ impl Snapshotter {
         out: &mut impl Write,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<()> {
+        // Writes to an unmounted ("at rest") volume aren't tracked. It is sent in a single round,
+        // and checked before and after to be unchanged.
         for member in &self.members {
             member.check_untouched()?;
         }
@@ -140,6 +142,7 @@ impl Snapshotter {
             }
         }
 
+        // Mounted volumes are sent while the task writes, and only the rest during a freeze.
         self.precopy(out, is_wanted)?;
         ensure!(is_wanted(), "snapshot canceled");
         let (mut rest, at_ms) = self.spool_rest()?;
@@ -185,6 +188,7 @@ impl Snapshotter {
         let disk = self.disk.clone();
         let mut spool =
             Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
+        // Lift the task's I/O limits, or its writers would wait for a rate-limited flush.
         let unlimited =
             self.limited.as_ref().map(|(machine, local)| UnlimitedIo::for_volume(machine, local));
         let _unlimited = unlimited.transpose()?;
@@ -294,6 +298,7 @@ impl Write for Spool {
 struct ThawGuard(Child);
 
 impl ThawGuard {
+    /// Starts the watchdog for the volumes that are mounted at `dirs`, and waits until it runs.
     fn start(dirs: &[PathBuf]) -> Result<ThawGuard> {
         // stdin reaches EOF only after the agent's last thread has exited, so any in-flight freeze
         // has completed by then.
@@ -306,6 +311,7 @@ impl ThawGuard {
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?,
         );
 
+        // `command -v` prints the path of `fsfreeze`. If there is none, the script exits silently.
         let ready = guard
             .0
             .stdout

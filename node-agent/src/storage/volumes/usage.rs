@@ -59,23 +59,26 @@ pub(super) async fn watch_pressure(
     loop {
         let seen = assignment.borrow_and_update().clone();
         let is_task_leaving = is_source(&seen);
-        let before = *disk_pressure.borrow();
-        let check =
-            move |machine: &Machine| check_disk(machine, before == Some(true), is_task_leaving);
+        // This is `None` until the first measurement.
+        let had_pressure = *disk_pressure.borrow();
+        let check = move |machine: &Machine| {
+            check_disk(machine, had_pressure == Some(true), is_task_leaving)
+        };
 
         match machine.blocking(check).await {
-            Ok(now) if before != Some(now) => {
-                if now {
+            Ok(has_pressure) if had_pressure != Some(has_pressure) => {
+                if has_pressure {
                     tracing::warn!("disk pressure: less than `limits.disk_reserve` is free");
                 }
-                disk_pressure.send_replace(Some(now));
+                disk_pressure.send_replace(Some(has_pressure));
             }
             Ok(_) => {}
             Err(error) => tracing::debug!("failed to measure the disk's free space: {error:#}"),
         }
 
-        // The source learns of a migration before the target is prepared, so the ballast is freed
-        // before the source's first write. Under pressure, any change may have freed space.
+        // Check again early if a migration from this node starts or ends. The source learns of a
+        // migration before the target is prepared, so the ballast is freed before the source's
+        // first write. Under pressure, any change of the assignment may have freed space.
         let has_pressure = *disk_pressure.borrow() == Some(true);
         let changed = assignment.wait_for(|now| {
             is_source(now) != is_task_leaving || (has_pressure && !Arc::ptr_eq(now, &seen))
