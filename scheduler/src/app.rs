@@ -54,15 +54,17 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let vault = Vault::load(&config.key_file)?;
     let credentials = trust::own_credentials(&config, &vault)?;
     let peers = Peers::new(credentials.clone(), raft_runtime.clone());
-    let (handle, failure) = start_replica(&config, peers.clone()).await?;
+    // Start Raft, and check that this scheduler fits the others before it serves anything.
+    let (handle, replica_failure) = start_replica(&config, peers.clone()).await?;
     let cluster = Cluster::new(handle, peers, &config, vault);
-    let renewing = trust::renew_own(cluster.clone(), credentials.clone())?;
+    let renew_credentials = trust::renew_own(cluster.clone(), credentials.clone())?;
     membership::check_start(&cluster, &config.data_dir).await?;
 
     let sessions = SessionRegistry::new(config.timing.liveness());
     let stop = CancellationToken::new();
     // Also stops the servers if startup fails.
     let _stop_on_drop = stop.drop_guard_ref();
+    // Build the services, and start to listen.
     let transfers = ProgressTracker::default();
     let endpoints = EndpointsService::new(cluster.clone());
     let agents = AgentChannels::new(credentials.clone());
@@ -88,17 +90,19 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         audit,
         health: HealthReporter::new(),
     };
+    // The empty name stands for the whole server. `health::report` updates its status.
     services.health.set_service_status("", ServingStatus::NotServing).await;
 
     let mut tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stop.clone())?);
     let unix = tokio::spawn(services.serve_unix(&config.unix_socket, stop.clone())?);
+    // Start the background loops and the controllers.
     let mut background = JoinSet::new();
     background.spawn(transfers::follow_leader(cluster.clone(), transfers.clone()));
     background.spawn(notifier::run(cluster.clone(), sessions.clone()));
     background.spawn(upgrade::run(cluster.clone(), sessions.clone()));
     background.spawn(sessions.clone().observe_leaders(cluster.clone()));
     background.spawn(cluster.clone().check_freshness());
-    background.spawn(renewing);
+    background.spawn(renew_credentials);
     background.spawn(trust::finish_rotations(cluster.clone()));
     background.spawn(endpoints.run());
     background.spawn(health::report(cluster.clone(), services.health.clone()));
@@ -126,12 +130,14 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     );
     tracing::info!(id = config.id, listen = %config.listen, "serving");
 
-    let ended = tokio::select! {
-        ended = wait_for_shutdown(failure) => ended,
+    // Serve until a signal arrives, the replica or the listener fails, or this scheduler is removed
+    // from the cluster.
+    let outcome = tokio::select! {
+        outcome = wait_for_shutdown(replica_failure) => outcome,
         served = &mut tcp => return served?,
         removed = membership::announce(&cluster) => Err(removed.into()),
     };
-    if ended.is_ok() {
+    if outcome.is_ok() {
         transfer_leadership(&cluster).await;
     }
 
@@ -141,7 +147,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let _ = timeout(SHUTDOWN_GRACE, futures::future::join(tcp, unix)).await;
     background.abort_all();
 
-    ended
+    outcome
 }
 
 fn exporter(cluster: &Cluster, credentials: &Credentials, config: &Config) -> Exporter {
@@ -153,12 +159,15 @@ fn exporter(cluster: &Cluster, credentials: &Credentials, config: &Config) -> Ex
 }
 
 /// Starts the Raft replica, and waits until it has replayed the committed part of its log.
+///
+/// The returned receiver gets the replica's fatal error.
 async fn start_replica(
     config: &Config,
     peers: Peers,
 ) -> Result<(host::RaftHandle, oneshot::Receiver<HostError>)> {
     let (log, recovered) =
         RaftLog::open(&config.data_dir).context("failed to open the Raft log")?;
+    // The nonce tells this process from any other with the same scheduler ID.
     let nonce = ring::rand::generate(&ring::rand::SystemRandom::new())
         .ok()
         .context("failed to generate a random nonce")?;

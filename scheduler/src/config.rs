@@ -260,9 +260,10 @@ impl Config {
             return Err("id: must be at least 1".into());
         }
 
-        let shortest = Duration::from_millis(config.timing.heartbeat_ms.saturating_mul(3));
-        let longest = Duration::from_millis(CERTIFICATE_LIFETIME_MAX_MS);
-        if !(shortest..=longest).contains(&config.certificate_lifetime) {
+        // A node's certificate is renewed at a heartbeat, once a third of its lifetime has passed.
+        let lifetime_min = Duration::from_millis(config.timing.heartbeat_ms.saturating_mul(3));
+        let lifetime_max = Duration::from_millis(CERTIFICATE_LIFETIME_MAX_MS);
+        if !(lifetime_min..=lifetime_max).contains(&config.certificate_lifetime) {
             return Err(
                 "certificate_lifetime: must be between three times timing.heartbeat_ms and 30 days"
                     .into(),

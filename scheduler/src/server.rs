@@ -76,6 +76,8 @@ impl Services {
         raft_runtime: &Handle,
         stop: CancellationToken,
     ) -> Result<impl Future<Output = Result<()>> + Send + 'static> {
+        // Accepted connections are sorted into two queues by their certificates: one for
+        // schedulers, and one for nodes and everyone else. Both are served the same routes.
         let (schedulers, from_schedulers) = mpsc::channel(1);
         let (others, from_others) = mpsc::channel(1);
         let queues = AcceptQueues { schedulers, nodes: others.clone(), others };

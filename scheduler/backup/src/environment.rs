@@ -27,12 +27,13 @@ const REQUIRED: [(&str, &[&str]); 4] = [
     ("azure:", &["AZURE_ACCOUNT_KEY", "AZURE_ACCOUNT_SAS"]),
 ];
 
-/// Converts a secret to restic's environment.
+/// Converts a secret to restic's environment. Fails if it has a key that isn't allowed, or lacks
+/// one that the repository at `location` needs.
 pub(crate) fn from_secret(
     location: &str,
     secret: BTreeMap<String, Vec<u8>>,
 ) -> Result<Environment, BackupError> {
-    let variable = |(key, value): (String, Vec<u8>)| {
+    let to_variable = |(key, value): (String, Vec<u8>)| {
         if !ALLOWED.split(' ').any(|allowed| allowed == key) {
             return Err(format!(
                 "the secret's key {key} is not allowed for backups; remove it (see docs/data.md)"
@@ -47,7 +48,7 @@ pub(crate) fn from_secret(
 
     let variables = secret
         .into_iter()
-        .map(variable)
+        .map(to_variable)
         .collect::<Result<Environment, _>>()
         .map_err(BackupError::Usage)?;
     let is_set = |key: &&str| variables.get(*key).is_some_and(|value| !value.is_empty());

@@ -179,6 +179,8 @@ impl Repository {
     fn start(&self, arguments: &[&str], stdin: Stdio, stdout: Stdio) -> Result<Restic> {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]);
+        // Protect the scheduler from restic: limit its memory, lower its CPU priority, and make it
+        // the OOM killer's first choice (1000 is the highest score).
         command.args(["prlimit", MEMORY_LIMIT, "nice", "-n", "10", "choom", "-n", "1000", "--"]);
         command.args(["restic", "--no-cache", "--quiet"]).args(arguments);
 

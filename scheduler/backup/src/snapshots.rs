@@ -131,10 +131,10 @@ impl BackupGroup {
             })
         };
 
-        let last = usize::try_from(keep.last.unwrap_or(1)).unwrap_or(usize::MAX);
+        let keep_count = usize::try_from(keep.last.unwrap_or(1)).unwrap_or(usize::MAX);
         let past =
             self.history(snapshots).into_iter().filter(|snapshot| snapshot.time_ms <= now_ms);
-        past.skip(last).filter(is_old).collect()
+        past.skip(keep_count).filter(is_old).collect()
     }
 }
 
@@ -188,17 +188,20 @@ pub fn select_backup<'a>(
     found.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
     found.sort_by_key(|snapshot| snapshot.time_ms);
 
-    let key = |snapshot: &'a ResticSnapshot| {
+    // Backups with the same key are one choice, for which the latest stands. The key is normally
+    // the lineage, which tells apart the volumes that have had this name. A backup that matches
+    // `id`, or is dated in the future, is a choice of its own.
+    let choice_key = |snapshot: &'a ResticSnapshot| {
         if id.is_some() || snapshot.time_ms > now_ms {
             snapshot.id.as_str()
         } else {
             snapshot.lineage()
         }
     };
-    let latest: BTreeMap<&str, &ResticSnapshot> =
-        found.into_iter().map(|snapshot| (key(snapshot), snapshot)).collect();
+    let latest_by_choice: BTreeMap<&str, &ResticSnapshot> =
+        found.into_iter().map(|snapshot| (choice_key(snapshot), snapshot)).collect();
 
-    match latest.into_values().collect::<Vec<_>>()[..] {
+    match latest_by_choice.into_values().collect::<Vec<_>>()[..] {
         [] => {
             let id = id.map(|id| format!(" {id}")).unwrap_or_default();
             let known: BTreeSet<&str> =

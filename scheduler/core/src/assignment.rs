@@ -50,14 +50,15 @@ pub fn assignment(state: &State, node: &NodeName) -> Assignment {
 pub fn assignment_with(
     state: &State,
     node: &NodeName,
-    assignments: &CheckpointAssignments,
+    checkpoints: &CheckpointAssignments,
 ) -> Assignment {
     let tasks: BTreeMap<_, _> = tasks(state, node).map(|task| (task.task.clone(), task)).collect();
     let migrations = migrations(state, node);
-    let ids = tasks.keys().chain(migrations.values().map(|migration| &migration.task.task));
-    let names: BTreeSet<_> = ids.map(|id| &id.workload).collect();
-    let workloads =
-        names.into_iter().filter_map(|name| Some((name.clone(), state.settings_of(name)?)));
+    let task_ids = tasks.keys().chain(migrations.values().map(|migration| &migration.task.task));
+    let workload_names: BTreeSet<_> = task_ids.map(|id| &id.workload).collect();
+    let workloads = workload_names
+        .into_iter()
+        .filter_map(|name| Some((name.clone(), state.settings_of(name)?)));
 
     Assignment {
         generation: state.applied(),
@@ -69,7 +70,7 @@ pub fn assignment_with(
         routes: routes(state, node),
         peers: peers(state, node),
         images: images(state, node),
-        checkpoints: assignments.of_node(node),
+        checkpoints: checkpoints.of_node(node),
         volumes: volumes(state, node),
         schedulers: state.members().current().values().map(|member| member.address).collect(),
     }
@@ -109,6 +110,9 @@ fn tasks<'a>(
     })
 }
 
+/// Describes a task for the node that runs it or is to receive it. `epoch` and `on_node_loss` are
+/// parameters because a migration's target gets those that will apply after the commit. Returns
+/// `None` if the task's template is gone.
 fn task_assignment(
     state: &State,
     node: &NodeName,
@@ -203,6 +207,8 @@ fn volume_action<'v>(
     }
 }
 
+/// Returns the action by which a volume's node updates its replica, or `None` if there is nothing
+/// to send.
 fn send_action(state: &State, volume: &Volume, replica: &VolumeReplica) -> Option<VolumeAction> {
     let to = state.node(&replica.node)?.info.peer_address;
 
@@ -214,7 +220,8 @@ fn send_action(state: &State, volume: &Volume, replica: &VolumeReplica) -> Optio
 
     let interval = group.policy().unwrap_or_default().interval;
     let idle = group.is_idle();
-    // An empty image must never overwrite a replica.
+    // A volume with which no task has started may have no disk image yet, and is then sent as an
+    // empty one. That must never overwrite a replica that has data.
     let is_unused = !volume.used && volume.replicas().all(|replica| replica.at_ms.is_none());
 
     Some(VolumeAction::Send {
@@ -240,8 +247,10 @@ fn migrations(state: &State, node: &NodeName) -> BTreeMap<MigrationId, Migration
     mine.collect()
 }
 
+/// Returns the part that `node` plays in a migration, or `None` if it has none in the current
+/// phase.
 fn side(migration: &Migration, node: &NodeName) -> Option<Side> {
-    let (source, target) = match migration.phase {
+    let (source_involved, target_involved) = match migration.phase {
         MigrationPhase::Requested => (false, false),
         MigrationPhase::Reserved
         | MigrationPhase::Prepared
@@ -256,15 +265,17 @@ fn side(migration: &Migration, node: &NodeName) -> Option<Side> {
         MigrationPhase::Cleaned | MigrationPhase::Aborted => (false, false),
     };
 
-    if source && migration.source == *node {
+    if source_involved && migration.source == *node {
         Some(Side::Source)
-    } else if target && migration.target == *node {
+    } else if target_involved && migration.target == *node {
         Some(Side::Target)
     } else {
         None
     }
 }
 
+/// Describes a migration for `node`, which is its `side`. Returns `None` if the task, its workload
+/// or the other node is gone.
 fn migration_assignment(
     state: &State,
     node: &NodeName,
@@ -279,6 +290,8 @@ fn migration_assignment(
     let peer = state.node(peer)?;
     let spec = &state.workload(&task.id.workload)?.spec;
 
+    // Both sides get the task as the target will run it after the commit: at the next epoch, and
+    // from the migrated processes, never from a checkpoint.
     let incoming = Task { desired: DesiredState::Run, restore: None, ..task.clone() };
     let incoming =
         task_assignment(state, node, &incoming, migration.epoch.next(), spec.node_loss())?;
@@ -370,6 +383,8 @@ fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
         images.insert(image.reference.clone(), image_assignment(state, node, image));
     }
 
+    // An image is superseded once its tag points elsewhere. It is kept only while something uses
+    // it.
     let superseded_in_use = state.superseded_images_in_use();
     for image in state.images().values() {
         let is_needed =

@@ -109,25 +109,27 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
         return Vec::new();
     };
 
-    let mut tasks: BTreeMap<&TaskId, BTreeMap<String, u64>> = BTreeMap::new();
-    let none = Labels::new();
+    // Group the selected volumes by task, each with its creation time.
+    let mut volumes_by_task: BTreeMap<&TaskId, BTreeMap<String, u64>> = BTreeMap::new();
+    let no_labels = Labels::new();
     for volume in state
         .volumes_in(definition.namespace().unwrap_or_default())
         .filter(|volume| !volume.id.is_detached())
     {
-        let labels =
-            state.workload(&volume.id.task.workload).map_or(&none, |workload| &workload.labels);
+        let labels = state
+            .workload(&volume.id.task.workload)
+            .map_or(&no_labels, |workload| &workload.labels);
         if spec.selector.selects(labels) {
-            tasks
+            volumes_by_task
                 .entry(&volume.id.task)
                 .or_default()
                 .insert(volume.id.to_string(), volume.created_ms);
         }
     }
 
-    let values = state.secret(&secret).map(|secret| &secret.values);
-    let common = digest_of(&(&definition.name, object.created_ms, spec, values));
-    let has_existed = object
+    let secret_values = state.secret(&secret).map(|secret| &secret.values);
+    let schedule_digest = digest_of(&(&definition.name, object.created_ms, spec, secret_values));
+    let repository_has_existed = object
         .status
         .values()
         .filter_map(StatusEntry::as_backup)
@@ -136,9 +138,11 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
     let run = object.status.get(RUN_KEY).and_then(StatusEntry::as_backup_run);
 
     let mut backups = Vec::new();
-    for (task, volumes) in tasks {
+    for (task, volumes) in volumes_by_task {
         let last = object.status.get(&task.to_string()).and_then(StatusEntry::as_backup);
         let last = last.cloned().unwrap_or_default();
+        // The run that a user has requested still needs this task if it selected the task, has
+        // stored no backup of it yet, and one of the volumes existed at the time of the request.
         let run = run.filter(|run| {
             run.tasks.contains(task)
                 && run.requested_ms != last.stored_run_ms
@@ -151,9 +155,9 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
             spec: spec.clone(),
             secret: secret.clone(),
             task: task.clone(),
-            may_create: spec.create_repository && !has_existed,
+            may_create: spec.create_repository && !repository_has_existed,
             size_bytes: sizes.fold(0, u64::saturating_add),
-            inputs: digest_of(&(common, &volumes)),
+            inputs: digest_of(&(schedule_digest, &volumes)),
             volumes,
             last,
             run_ms: run.map(|run| run.requested_ms),
@@ -207,12 +211,15 @@ pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -
 
 /// Returns the operation that records an attempt, and forgets the tasks that are no longer
 /// selected. Only the first of several failures is an event.
+///
+/// Returns `None` if the schedule, its secret or the volumes have changed since the backup began.
 pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op> {
     let object = state.objects().get(&backup.schedule)?;
     let task = backup.task.to_string();
     let selected = of_schedule(state, object);
     selected.iter().find(|current| current.inputs == backup.inputs)?;
 
+    // An entry of `None` deletes its key. Start by deleting all, and exempt those that stay.
     let mut entries: BTreeMap<_, _> =
         object.status.keys().map(|task| (task.clone(), None)).collect();
     entries.remove(RUN_KEY);

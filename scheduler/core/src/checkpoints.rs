@@ -143,7 +143,9 @@ pub(crate) fn start_source<'a>(
 ) -> StartSource<'a> {
     if let Some(name) = &task.restore {
         let template = state.template(&workload.name, workload.revision);
-        let fits = |taken: &Template| template.is_some_and(|now| taken.can_update_in_place(now));
+        let fits = |checkpointed: &Template| {
+            template.is_some_and(|current| checkpointed.can_update_in_place(current))
+        };
         let why = match state.checkpoint(name) {
             Some(chosen) if fits(&chosen.subject.spec.template) => {
                 return StartSource::Checkpoint(chosen);
@@ -154,9 +156,10 @@ pub(crate) fn start_source<'a>(
         return StartSource::ImageFallback { why };
     }
 
-    let lost = task.node.is_some() && task.observed.phase != TaskPhase::Stopped;
+    // A task that is placed again although its node never reported it stopped has lost that node.
+    let was_on_lost_node = task.node.is_some() && task.observed.phase != TaskPhase::Stopped;
     match workload.spec.node_loss() {
-        NodeLossPolicy::Restore if lost && task.desired == DesiredState::Run => {
+        NodeLossPolicy::Restore if was_on_lost_node && task.desired == DesiredState::Run => {
             newest(state, task, workload)
         }
         NodeLossPolicy::Restore | NodeLossPolicy::Restart | NodeLossPolicy::Wait => {

@@ -430,6 +430,8 @@ impl RaftReplica {
     /// this call visible.
     fn process_ready(&mut self, effects: &mut Effects) -> Result<(), FatalError> {
         let mut ready = self.raw.ready();
+        // The order of the steps is the one that raft-rs prescribes. Only a leader has messages
+        // that may be sent before the entries are on disk.
         effects.early = self.envelopes(ready.take_messages());
         if !ready.snapshot().is_empty() {
             self.restore(ready.snapshot().clone(), effects)?;
@@ -451,23 +453,26 @@ impl RaftReplica {
         }
 
         effects.messages = self.envelopes(ready.take_persisted_messages());
+        // Each confirmed read carries its ticket's number, which `read_index` gave it.
         self.confirmed.extend(ready.take_read_states().iter().filter_map(|read| {
             let number = u64::from_be_bytes(read.request_ctx.as_slice().try_into().ok()?);
             Some((Ticket(number), read.index))
         }));
 
-        let mut light = self.raw.advance(ready);
-        if let Some(commit) = light.commit_index() {
+        // Counting the entries as persisted may commit more of them, and produce more messages.
+        let mut light_ready = self.raw.advance(ready);
+        if let Some(commit) = light_ready.commit_index() {
             self.raw.mut_store().set_commit(commit);
         }
 
-        effects.messages.extend(self.envelopes(light.take_messages()));
-        for entry in light.take_committed_entries().iter() {
+        effects.messages.extend(self.envelopes(light_ready.take_messages()));
+        for entry in light_ready.take_committed_entries().iter() {
             self.apply_entry(entry, effects)?;
         }
 
-        // A removed scheduler may be gone after a restart, so the commit of its removal must not
-        // need its vote.
+        // After a membership change, the commit index is persisted after all. Otherwise a restart
+        // could need the vote of a removed scheduler, which may be gone, to commit its removal
+        // again.
         if self.reconfigure()? {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
@@ -479,9 +484,13 @@ impl RaftReplica {
         Ok(())
     }
 
+    /// Applies a committed log entry to the state, answers the proposal that it came from, and
+    /// starts a Raft snapshot if one is due.
     fn apply_entry(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), FatalError> {
         let index = entry.index;
         let mut wants_snapshot = index.is_multiple_of(self.snapshot_every());
+        // An entry without a command, such as a new leader's first, only advances the applied
+        // index. Like any change, it starts the countdown to the next comparison of state hashes.
         if entry.data.is_empty() {
             self.uncompared_ticks.get_or_insert(0);
             apply_noop(&mut self.state, index);
@@ -491,6 +500,7 @@ impl RaftReplica {
             self.compare_with(&command.op)?;
             wants_snapshot |= command.op == Op::TakeSnapshot;
             self.state.identity_mut().record(leadership_of(entry), index);
+            // A scheduler must stop rather than go on under rules that it doesn't know.
             if let Op::RaiseClusterVersion { to } = command.op {
                 check_version(&self.config, to)?;
             }

@@ -36,11 +36,13 @@ pub(crate) fn choose(
     let Some(request) = &spec.floating_ip else { return Ok(None) };
     let candidates = candidates(state, &task.workload, request)?;
     let holders = holders(state);
-    if let Some(own) = candidates.iter().find(|ip| holders.get(&ip.address) == Some(&task)) {
-        return Ok(Some(*own));
+    if let Some(held) = candidates.iter().find(|ip| holders.get(&ip.address) == Some(&task)) {
+        return Ok(Some(*held));
     }
 
     let mut free = candidates.iter().filter(|ip| !holders.contains_key(&ip.address)).peekable();
+    // Stay in the network of the first free address, because the candidates are ordered so that
+    // networks with a schedulable node come first.
     let network = free.peek().map(|ip| ip.network);
     let best = free
         .filter(|ip| Some(ip.network) == network)
@@ -89,10 +91,12 @@ pub(crate) fn check_request(
     let candidates =
         candidates(state, name, request).map_err(|problem| Refusal::invalid(FIELD, problem))?;
     let holders = holders(state);
-    let other = |ip: &FloatingIp| holders.get(&ip.address).filter(|task| task.workload != *name);
-    let free = candidates.iter().filter(|ip| other(ip).is_none()).count();
+    let foreign_holder =
+        |ip: &FloatingIp| holders.get(&ip.address).filter(|task| task.workload != *name);
+    let free = candidates.iter().filter(|ip| foreign_holder(ip).is_none()).count();
 
-    let problem = match (request, candidates.first().and_then(other)) {
+    // A request for a specific address has only that one candidate.
+    let problem = match (request, candidates.first().and_then(foreign_holder)) {
         (FloatingIpRequest::Address(address), Some(task)) => {
             format!("{address} is in use by task {task}")
         }
@@ -133,16 +137,16 @@ pub(crate) fn candidates(
 
     let reserved: BTreeMap<_, _> =
         state.claimed_addresses().filter(|(_, other)| *other != name).collect();
-    let all = pools
+    let addresses = pools
         .iter()
         .flat_map(|pool| pool.hosts().map(|address| FloatingIp { address, network: pool.network }));
     let FloatingIpRequest::Address(wanted) = request else {
-        return Ok(all.filter(|ip| !reserved.contains_key(&ip.address)).collect());
+        return Ok(addresses.filter(|ip| !reserved.contains_key(&ip.address)).collect());
     };
 
     match reserved.get(wanted) {
         Some(other) => Err(format!("{wanted} is in use by workload {other}")),
-        None => Ok(all.filter(|ip| ip.address == *wanted).collect()),
+        None => Ok(addresses.filter(|ip| ip.address == *wanted).collect()),
     }
 }
 

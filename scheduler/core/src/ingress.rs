@@ -82,11 +82,13 @@ impl<'a> Site<'a> {
 
     /// Whether clients are served the host's current routes, with a valid certificate.
     pub fn condition(&self, now_ms: u64) -> Condition {
+        // A status that was recorded for an earlier configuration says nothing about this one.
         let status = self.status().filter(|status| status.inputs == self.inputs());
         let is_ready = |workload: &Workload| {
             self.state.tasks_of(&workload.name).any(|task| self.state.is_task_ready(task))
         };
-        let idle = self
+        // A route without a port is a redirect, which needs no task.
+        let route_without_backend = self
             .routes
             .iter()
             .find(|(workload, route)| route.port.is_some() && !is_ready(workload));
@@ -109,16 +111,16 @@ impl<'a> Site<'a> {
             (_, Some(HostStatus { error: Some(error), .. })) => {
                 Condition::failed(READY, "Invalid", error)
             }
-            (_, Some(status)) => {
-                self.certificate_problem(status, now_ms).unwrap_or_else(|| match idle {
+            (_, Some(status)) => self.certificate_problem(status, now_ms).unwrap_or_else(|| {
+                match route_without_backend {
                     Some((workload, _)) => Condition::unmet(
                         READY,
                         "NoBackend",
                         format!("workload {} has no ready task", workload.name),
                     ),
                     None => Condition::met(READY, "Ready", ""),
-                })
-            }
+                }
+            }),
         }
     }
 

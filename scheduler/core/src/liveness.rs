@@ -172,21 +172,25 @@ impl LivenessTracker {
         heartbeat: Heartbeat,
         now_ms: u64,
     ) -> HeartbeatAction {
-        let gap_ms = self.timing.lease_ms / 2;
+        let gap_min_ms = self.timing.lease_ms / 2;
         match self.sessions.get_mut(node) {
-            Some(known) if known.number == session && !known.lost => {
-                let gap = now_ms.saturating_sub(known.last_heartbeat_ms) >= gap_ms;
-                if gap || !known.has_beaten || known.since_ms.is_none() {
-                    known.since_ms = Some(now_ms);
+            Some(tracked) if tracked.number == session && !tracked.lost => {
+                // Continuous contact counts from the first heartbeat, and again from the end of
+                // each gap.
+                let follows_gap = now_ms.saturating_sub(tracked.last_heartbeat_ms) >= gap_min_ms;
+                if follows_gap || !tracked.has_beaten || tracked.since_ms.is_none() {
+                    tracked.since_ms = Some(now_ms);
                 }
 
-                known.has_beaten = true;
+                tracked.has_beaten = true;
+                // The node has received the acknowledgment of its previous heartbeat, so it has
+                // heard from this leader since that one arrived.
                 if !heartbeat.is_unanswered {
-                    known.answered_ms = known.last_heartbeat_ms;
+                    tracked.answered_ms = tracked.last_heartbeat_ms;
                 }
 
-                known.last_heartbeat_ms = now_ms;
-                known.acked_generation = heartbeat.generation;
+                tracked.last_heartbeat_ms = now_ms;
+                tracked.acked_generation = heartbeat.generation;
                 HeartbeatAction::Acknowledge
             }
             Some(_) | None => HeartbeatAction::Close,
@@ -254,15 +258,17 @@ impl LivenessTracker {
         state: &State,
         node: &Node,
         session: Session,
-        counts: &[WitnessCounts],
+        witness_counts: &[WitnessCounts],
         now_ms: u64,
     ) -> bool {
-        let silent = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.loss_ms;
+        let has_timed_out = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.loss_ms;
+        // Silence isn't enough while the node could renew its own leases with the help of
+        // witnesses. A node that a user has deleted or declared off is taken not to run.
         let lost = session.lost
-            || (silent
+            || (has_timed_out
                 && (node.deleting
                     || node.off
-                    || self.reaches_enough_witnesses(state, node, counts)));
+                    || self.reaches_enough_witnesses(state, node, witness_counts)));
 
         // A session that has just started may not be in the state yet.
         let lost = lost && state.session(&node.name) == Some(session.number);
@@ -365,6 +371,7 @@ impl LivenessTracker {
                 continue;
             }
 
+            // Three quarters of a lease leave time for the warning before the tasks are frozen.
             let is_late =
                 now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.lease_ms / 4 * 3;
             // A silent node stays silent across an election until the new leader hears from it.

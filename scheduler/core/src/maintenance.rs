@@ -97,7 +97,7 @@ pub fn blocker(
     state: &State,
     spec: &MaintenanceSpec,
     node: &Node,
-    seen: &Observation,
+    observed: &Observation,
 ) -> Option<String> {
     let name = &node.name;
     if !node.is_responsive() {
@@ -119,12 +119,12 @@ pub fn blocker(
         "; to stop such tasks during their machine's turn, use --allow-stop"
     };
 
-    let blocked = plan_turn(state, spec, name, seen).blocked;
-    let stays = blocked.first().map(|BlockedTask { task, reason }| match blocked.len() - 1 {
+    let blocked = plan_turn(state, spec, name, observed).blocked;
+    let stuck_tasks = blocked.first().map(|BlockedTask { task, reason }| match blocked.len() - 1 {
         0 => format!("{task} can't leave {name}: {reason}{remedy}"),
         more => format!("{task} and {more} more can't leave {name}: {reason}{remedy}"),
     });
-    quorum_blocker(state, spec, node, seen).or_else(|| broken_machine(state)).or(stays)
+    quorum_blocker(state, spec, node, observed).or_else(|| broken_machine(state)).or(stuck_tasks)
 }
 
 /// Returns the tasks that would lose their memory if a node's turn began now.
@@ -132,9 +132,9 @@ pub fn stopped_tasks(
     state: &State,
     spec: &MaintenanceSpec,
     name: &NodeName,
-    seen: &Observation,
+    observed: &Observation,
 ) -> Vec<TaskId> {
-    let mut fallbacks = plan_turn(state, spec, name, seen).fallbacks;
+    let mut fallbacks = plan_turn(state, spec, name, observed).fallbacks;
     fallbacks.retain(|_, (method, _)| matches!(method, DrainMethod::Restart | DrainMethod::Stop));
     fallbacks.into_keys().collect()
 }
@@ -143,7 +143,7 @@ fn plan_turn(
     state: &State,
     spec: &MaintenanceSpec,
     name: &NodeName,
-    seen: &Observation,
+    observed: &Observation,
 ) -> DrainPlan {
     let mut draft = state.clone();
     crate::apply(
@@ -153,18 +153,18 @@ fn plan_turn(
     );
     draft.edit_node(name, |node| node.outage = Some(PlannedOutage { allow_stop: spec.allow_stop }));
 
-    plan_drain(ClusterSnapshot::with_loads(&draft, &seen.loads), name)
+    plan_drain(ClusterSnapshot::with_loads(&draft, &observed.loads), name)
 }
 
 fn quorum_blocker(
     state: &State,
     spec: &MaintenanceSpec,
     node: &Node,
-    seen: &Observation,
+    observed: &Observation,
 ) -> Option<String> {
     let own = scheduler_on(state, node).filter(|_| !spec.allow_outage)?;
     let all = state.members().voters().count();
-    let left = substitutes(state, own, seen).count();
+    let left = substitutes(state, own, observed).count();
     (2 * left <= all).then(|| {
         format!(
             "without {}, only {left} of {all} schedulers would be up, which is no quorum; fix or \
@@ -177,9 +177,9 @@ fn quorum_blocker(
 fn substitutes<'a>(
     state: &'a State,
     own: u64,
-    seen: &'a Observation,
+    observed: &'a Observation,
 ) -> impl Iterator<Item = u64> + 'a {
-    state.members().voters().filter(move |id| *id != own && seen.healthy.contains(id))
+    state.members().voters().filter(move |id| *id != own && observed.healthy.contains(id))
 }
 
 /// Returns why a command or a reboot must not begin now. Much can change before a user resumes.
@@ -187,20 +187,24 @@ fn hazard(
     state: &State,
     spec: &MaintenanceSpec,
     node: &Node,
-    seen: &Observation,
+    observed: &Observation,
 ) -> Option<String> {
     let left = to_drain(state, &node.name)
         .first()
         .map(|task| format!("{} is on {} again", task.id, node.name));
-    left.or_else(|| quorum_blocker(state, spec, node, seen))
+    left.or_else(|| quorum_blocker(state, spec, node, observed))
 }
 
 /// Returns what to ask the current node's agent.
-pub fn question(state: &State, running: &Maintenance, seen: &Observation) -> Option<AgentQuestion> {
+pub fn question(
+    state: &State,
+    running: &Maintenance,
+    observed: &Observation,
+) -> Option<AgentQuestion> {
     let node = state.node(running.current()?).filter(|node| node.draining)?;
     match running.step {
         MaintenanceStep::Command | MaintenanceStep::Rebooting
-            if hazard(state, &running.spec, node, seen).is_some() =>
+            if hazard(state, &running.spec, node, observed).is_some() =>
         {
             None
         }
@@ -219,26 +223,31 @@ pub fn question(state: &State, running: &Maintenance, seen: &Observation) -> Opt
 pub fn decide(
     state: &State,
     running: &Maintenance,
-    seen: &Observation,
+    observed: &Observation,
     now_ms: u64,
 ) -> Option<MaintenanceAction> {
     let attempt = running.attempt;
-    let since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
+    let elapsed_since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
 
     // A node that has been removed needs no maintenance.
     let Some(node) = state.node(running.current()?) else {
         return Some(MaintenanceAction::Propose(MaintenanceChange::Advance { attempt }));
     };
 
-    let is_late = since(running.since_ms) >= running.spec.step_timeout
+    // The wait for connections has a timeout of its own.
+    let is_late = elapsed_since(running.since_ms) >= running.spec.step_timeout
         && running.step != MaintenanceStep::Connections;
-    let change = match status(state, running, node, seen, now_ms) {
-        StepStatus::Done => match successor(state, running, node, seen) {
-            Some(other) => return Some(MaintenanceAction::TransferLeadership(other)),
+    // A new message is recorded with its time. So a blocker that equals the recorded message has
+    // lasted since `message_ms`.
+    let change = match status(state, running, node, observed, now_ms) {
+        // The leader hands over before its own machine goes down.
+        StepStatus::Done => match successor(state, running, node, observed) {
+            Some(new_leader) => return Some(MaintenanceAction::TransferLeadership(new_leader)),
             None => MaintenanceChange::Advance { attempt },
         },
         StepStatus::Blocked(message)
-            if message == running.message && since(running.message_ms) >= BLOCKED_TIMEOUT =>
+            if message == running.message
+                && elapsed_since(running.message_ms) >= BLOCKED_TIMEOUT =>
         {
             MaintenanceChange::Fail { attempt, message }
         }
@@ -267,34 +276,40 @@ pub fn decide(
 
 /// Returns the scheduler that must take over before the next step, preferring one whose machine is
 /// done.
-fn successor(state: &State, running: &Maintenance, node: &Node, seen: &Observation) -> Option<u64> {
+fn successor(
+    state: &State,
+    running: &Maintenance,
+    node: &Node,
+    observed: &Observation,
+) -> Option<u64> {
     let is_back = matches!(
         running.step,
         MaintenanceStep::Rebooting | MaintenanceStep::Recovering | MaintenanceStep::Returning
     );
-    let own = scheduler_on(state, node).filter(|own| *own == seen.leader && !is_back)?;
+    let own = scheduler_on(state, node).filter(|own| *own == observed.leader && !is_back)?;
     let pending: BTreeSet<u64> =
         running.pending.iter().filter_map(|name| scheduler_on(state, state.node(name)?)).collect();
-    substitutes(state, own, seen).min_by_key(|id| pending.contains(id))
+    substitutes(state, own, observed).min_by_key(|id| pending.contains(id))
 }
 
+/// Returns how the current step of `node`'s turn is doing.
 fn status(
     state: &State,
     running: &Maintenance,
     node: &Node,
-    seen: &Observation,
+    observed: &Observation,
     now_ms: u64,
 ) -> StepStatus {
     let name = &node.name;
     let spec = &running.spec;
 
     match running.step {
-        MaintenanceStep::Waiting => match blocker(state, spec, node, seen) {
+        MaintenanceStep::Waiting => match blocker(state, spec, node, observed) {
             Some(why) => blocked(state, node, why),
             None => StepStatus::Done,
         },
         MaintenanceStep::Recovering => {
-            unhealthy(state, node, seen, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
+            unhealthy(state, node, observed, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
         }
         MaintenanceStep::Returning => {
             degraded(state, running, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
@@ -312,14 +327,14 @@ fn status(
         }
         MaintenanceStep::Draining => drained(state, node),
         MaintenanceStep::Rebooting => {
-            if let Some(AgentAnswer::Failed(why)) = &seen.answer {
+            if let Some(AgentAnswer::Failed(why)) = &observed.answer {
                 return StepStatus::Failed(format!("on {name}: {why}"));
             }
-            let hazard = hazard(state, spec, node, seen);
+            let hazard = hazard(state, spec, node, observed);
             StepStatus::Waiting(hazard.unwrap_or_else(|| format!("waiting for {name} to boot")))
         }
         MaintenanceStep::Connections | MaintenanceStep::Command => {
-            status_from_answer(state, running, node, seen, now_ms)
+            status_from_answer(state, running, node, observed, now_ms)
         }
     }
 }
@@ -330,7 +345,7 @@ fn status_from_answer(
     state: &State,
     running: &Maintenance,
     node: &Node,
-    seen: &Observation,
+    observed: &Observation,
     now_ms: u64,
 ) -> StepStatus {
     let name = &node.name;
@@ -339,12 +354,14 @@ fn status_from_answer(
     let elapsed = Duration::from_millis(now_ms.saturating_sub(running.since_ms));
     let has_timed_out = elapsed >= spec.connections_timeout;
 
-    let Some(answer) = &seen.answer else {
+    let Some(answer) = &observed.answer else {
         let message = format!("{name} doesn't respond");
+        // Silence blocks the wait for connections. A command may well interrupt the agent, so that
+        // step waits until its timeout.
         if awaits_connections {
             return StepStatus::Blocked(message);
         }
-        return StepStatus::Waiting(hazard(state, spec, node, seen).unwrap_or(message));
+        return StepStatus::Waiting(hazard(state, spec, node, observed).unwrap_or(message));
     };
 
     match answer {
@@ -357,18 +374,21 @@ fn status_from_answer(
                 StepStatus::Waiting(message)
             }
         }
-        AgentAnswer::Busy(what) if !(awaits_connections && has_timed_out) => {
-            StepStatus::Waiting(what.clone())
+        AgentAnswer::Busy(activity) if !(awaits_connections && has_timed_out) => {
+            StepStatus::Waiting(activity.clone())
         }
-        AgentAnswer::Busy(left) if !spec.cut_connections => StepStatus::Failed(format!(
-            "{left}; resume to wait longer, or cancel and start again with --cut-connections \
+        // From here on, `Busy` means that connections have outlasted their timeout.
+        AgentAnswer::Busy(remaining) if !spec.cut_connections => StepStatus::Failed(format!(
+            "{remaining}; resume to wait longer, or cancel and start again with --cut-connections \
              (docs/maintenance.md)"
         )),
-        // The next step may take the machine down.
-        AgentAnswer::Busy(_) | AgentAnswer::Done => match quorum_blocker(state, spec, node, seen) {
-            Some(why) => StepStatus::Blocked(why),
-            None => drained(state, node),
-        },
+        // The next step may take the machine down, so check the quorum and the drain once more.
+        AgentAnswer::Busy(_) | AgentAnswer::Done => {
+            match quorum_blocker(state, spec, node, observed) {
+                Some(why) => StepStatus::Blocked(why),
+                None => drained(state, node),
+            }
+        }
     }
 }
 
@@ -422,7 +442,8 @@ fn is_needed_as_witness(state: &State, node: &Node) -> bool {
 }
 
 /// Returns what hasn't come back yet on a machine.
-fn unhealthy(state: &State, node: &Node, seen: &Observation, now_ms: u64) -> Option<String> {
+/// Missing CRIU counts only if another node has it, since a cluster may do without.
+fn unhealthy(state: &State, node: &Node, observed: &Observation, now_ms: u64) -> Option<String> {
     let name = &node.name;
     if !node.is_responsive() {
         Some(format!("waiting for the agent of {name}"))
@@ -438,7 +459,7 @@ fn unhealthy(state: &State, node: &Node, seen: &Observation, now_ms: u64) -> Opt
         Some(format!("the probe `{probe}` fails on {name}: {}", fault.message))
     } else if let Some(path) = node.info.capabilities.unmounted_paths().next() {
         Some(format!("waiting for shared path {path} to be mounted on {name}"))
-    } else if let Some(id) = scheduler_on(state, node).filter(|id| !seen.healthy.contains(id)) {
+    } else if let Some(id) = scheduler_on(state, node).filter(|id| !observed.healthy.contains(id)) {
         Some(format!("waiting for scheduler {id} to catch up"))
     } else {
         unsteady(state, state.tasks_on(name).filter(|task| state.is_daemon_task(task)), now_ms)
@@ -472,9 +493,10 @@ fn unsteady<'a>(
     }) {
         let ready_ms = task.observed.last_transition_ms;
         let min_ready = state.workload(&task.id.workload)?.spec.update.min_ready;
-        let is_new = ready_ms > started_ms
+        // A task that has been ready since before the maintenance needn't prove itself.
+        let became_ready_recently = ready_ms > started_ms
             && Duration::from_millis(now_ms.saturating_sub(ready_ms)) < min_ready;
-        if is_new || !state.is_task_ready(task) {
+        if became_ready_recently || !state.is_task_ready(task) {
             return Some(format!(
                 "waiting for task {0} to be ready; see `clusterctl describe task {0}`",
                 task.id

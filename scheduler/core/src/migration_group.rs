@@ -120,22 +120,23 @@ pub(crate) fn in_progress<'a>(
     lane: Lane<'_>,
     now_ms: u64,
 ) -> BTreeMap<LimitScope<'a>, u32> {
-    let is_stalled = |m: &Migration| !m.is_undecided() && !state.is_ready(&m.target);
-    let mut seen = BTreeSet::new();
-    let mut count = BTreeMap::new();
+    let has_lost_target = |m: &Migration| !m.is_undecided() && !state.is_ready(&m.target);
+    let mut counted = BTreeSet::new();
+    let mut groups_by_scope = BTreeMap::new();
     for migration in state
         .migrations()
         .values()
-        .filter(|m| m.is_in_progress() && !is_stalled(m) && !lane.overtakes(m, now_ms))
+        .filter(|m| m.is_in_progress() && !has_lost_target(m) && !lane.overtakes(m, now_ms))
     {
         for scope in scopes_of(migration) {
-            if seen.insert((group_key(migration), scope)) {
-                *count.entry(scope).or_insert(0) += 1;
+            // A group counts once in each scope, however many of its members are there.
+            if counted.insert((group_key(migration), scope)) {
+                *groups_by_scope.entry(scope).or_insert(0) += 1;
             }
         }
     }
 
-    count
+    groups_by_scope
 }
 
 /// Whether a migration group is queued, its target nodes are schedulable, and all its nodes and

@@ -158,6 +158,8 @@ impl TaskRequirements {
             pinned = volume_node(state, task, spec);
         }
 
+        // On its pinned node, the task's existing volumes have their space reserved already.
+        // Anywhere else, they need all of it.
         let volume_bytes = if pinned.is_some() && keeps_volumes {
             extra_volume_bytes(&spec.template, |name| reserved_bytes(state, task, name))
         } else {
@@ -286,10 +288,12 @@ fn feasible_with(
     if let Some(restore) = &needs.restore {
         params::check_target(restore, &node.info.capabilities)?;
     }
+    // A task can't return to a node that has yet to clean up after migrating it away.
     if let Some((_, migration)) = needs.leftovers.iter().find(|(name, _)| *name == node.name) {
         return Err(PlacementBlocker::Leftover { migration: *migration });
     }
 
+    // A replica of the task's volumes on this node has its disk space reserved already.
     let reserved_bytes = needs.volumes.reserved_bytes_on(&node.name);
     check_capacity(needs.amounts.minus(disk(reserved_bytes)), free)
 }

@@ -173,6 +173,7 @@ impl Plan {
 
 /// Plans the next reconciliation steps. A plan has at most one step per task, so that its steps
 /// don't conflict.
+/// The first stage to decide about a task wins, so the order of the stages matters.
 pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
     deadlines::plan_timeouts(state, now_ms, config, &mut plan);
@@ -193,9 +194,12 @@ pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     let mut budgets = DisruptionBudgets::new(state);
     let mut snapshot =
         ClusterSnapshot::with_loads(state, &config.loads).with_silent(&config.silent).at(now_ms);
+    // Updates get a copy of the snapshot, so the later stages don't count on the capacity of tasks
+    // that have yet to stop.
     rollout::plan_updates(snapshot.clone(), &mut budgets, &mut plan);
 
-    // A task that a drain has preempted must not take its capacity back.
+    // Pending tasks normally get free capacity before drains do. But a task that a drain has
+    // preempted is pending too, and must not take its capacity back.
     if drain::has_preempted(state) {
         drain::plan_drains(&mut snapshot, &mut budgets, now_ms, config, &mut plan);
         placement::plan_placements(&mut snapshot, &mut plan);

@@ -129,6 +129,8 @@ impl Sum<'_> {
         None
     }
 
+    /// Describes how the change from `before` to `after` exceeds this sum's `limit`, if it does.
+    /// Only an increase is a problem, so a namespace that is over its quota can still shrink.
     fn excess_problem(
         self,
         before: &State,

@@ -175,6 +175,7 @@ impl State {
         })
     }
 
+    /// Builds the state from its persistent tables, by deriving all indexes.
     pub(crate) fn from_tables(tables: StateTables) -> State {
         let restoring = tables.tasks.values().filter(|task| task.restore.is_some());
         let mut claims = ClaimIndex::default();

@@ -256,18 +256,21 @@ impl Trust {
 }
 
 impl Enrollment {
-    /// Returns what the node claims beyond what is allowed.
+    /// Returns what the node claims beyond what an admin has allowed: another address, other labels
+    /// or more capacity. Returns `None` if there is nothing, or if the node has made no claim yet.
     pub fn unapproved(&self) -> Option<UnapprovedClaims> {
         let Claims { labels, machine } = self.claims.as_ref()?;
         let allowed = self.machine.as_ref()?;
         let other_address = machine.other_address(allowed);
 
-        let added = labels.iter().filter(|(key, value)| self.labels.get(*key) != Some(value));
-        let removed = self.labels.keys().filter(|key| !labels.contains_key(*key));
-        let mut others: Vec<_> = added.map(|(key, value)| format!("label {key}={value}")).collect();
-        others.extend(removed.map(|key| format!("no label {key}")));
-        others.extend(machine.excess(allowed));
-        if other_address.is_none() && others.is_empty() {
+        let added_labels =
+            labels.iter().filter(|(key, value)| self.labels.get(*key) != Some(value));
+        let removed_labels = self.labels.keys().filter(|key| !labels.contains_key(*key));
+        let mut labels_and_capacity: Vec<_> =
+            added_labels.map(|(key, value)| format!("label {key}={value}")).collect();
+        labels_and_capacity.extend(removed_labels.map(|key| format!("no label {key}")));
+        labels_and_capacity.extend(machine.excess(allowed));
+        if other_address.is_none() && labels_and_capacity.is_empty() {
             return None;
         }
 
@@ -278,8 +281,12 @@ impl Enrollment {
         };
         Some(UnapprovedClaims {
             addresses,
-            labels_or_capacity: !others.is_empty(),
-            text: other_address.into_iter().chain(others).collect::<Vec<_>>().join(", "),
+            labels_or_capacity: !labels_and_capacity.is_empty(),
+            text: other_address
+                .into_iter()
+                .chain(labels_and_capacity)
+                .collect::<Vec<_>>()
+                .join(", "),
         })
     }
 }
@@ -327,23 +334,24 @@ impl Machine {
         self
     }
 
-    /// Leaves out an excess of up to 5 %, which another kernel or file system can cause.
+    /// Describes each resource of which this machine claims more than `allowed` has. Leaves out an
+    /// excess of up to 5 %, which another kernel or file system can cause.
     fn excess(&self, allowed: &Machine) -> Vec<String> {
-        let own = self.capacity;
-        let most = allowed.capacity;
+        let claimed = self.capacity;
+        let limit = allowed.capacity;
 
         let mut excess = Vec::new();
-        if exceeds(own.cpu_millis, most.cpu_millis) {
-            excess.push(format!("{} CPU", CpuMillis(own.cpu_millis)));
+        if exceeds(claimed.cpu_millis, limit.cpu_millis) {
+            excess.push(format!("{} CPU", CpuMillis(claimed.cpu_millis)));
         }
-        if exceeds(own.memory_bytes, most.memory_bytes) {
-            excess.push(format!("{} memory", MemoryBytes(own.memory_bytes)));
+        if exceeds(claimed.memory_bytes, limit.memory_bytes) {
+            excess.push(format!("{} memory", MemoryBytes(claimed.memory_bytes)));
         }
-        if exceeds(own.pids, most.pids) {
-            excess.push(format!("{} processes", own.pids));
+        if exceeds(claimed.pids, limit.pids) {
+            excess.push(format!("{} processes", claimed.pids));
         }
-        if exceeds(own.disk_bytes, most.disk_bytes) {
-            excess.push(match own.disk_bytes {
+        if exceeds(claimed.disk_bytes, limit.disk_bytes) {
+            excess.push(match claimed.disk_bytes {
                 u64::MAX => "unlimited disk".into(),
                 bytes => format!("{} disk", MemoryBytes(bytes)),
             });

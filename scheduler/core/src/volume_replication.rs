@@ -267,7 +267,9 @@ impl<'a> VolumeGroup<'a> {
     /// Returns the first blocker: the primary's node isn't lost, no complete volume replica is on a
     /// ready node, its lag exceeds `maxLag`, or losing writes needs a user's consent.
     pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
-        let ended_ms = self
+        // The time of the last possible write is known only once the primary's node is lost. That
+        // time is in the future while the task's lease lasts.
+        let last_write_ms = self
             .last_write_ms()
             .ok_or_else(|| FailoverBlocker::PrimaryReady(self.first().node.clone()))?;
         let replica = self.complete_replica().ok_or(FailoverBlocker::NoCompleteReplica)?;
@@ -276,7 +278,9 @@ impl<'a> VolumeGroup<'a> {
             return Err(FailoverBlocker::ReplicaLost(node));
         }
 
-        let lag = Self::lag(replica, ended_ms.min(self.state.clock_ms()));
+        let lag = Self::lag(replica, last_write_ms.min(self.state.clock_ms()));
+        // The lag includes the task's lease. A user's `maxLag` must allow for that, and the default
+        // is extended by it.
         let mut max_lag = self.policy().unwrap_or_default().max_lag;
         if !self.spec().is_some_and(WorkloadSpec::has_max_lag) {
             max_lag = max_lag.saturating_add(Duration::from_millis(self.lease_ms()));

@@ -58,10 +58,14 @@ pub struct Claim {
 }
 
 impl Caller {
+    /// Identifies the user behind a call. Whether the user may make the call isn't checked yet.
+    ///
     /// # Errors
     /// `UNAUTHENTICATED` if this scheduler's state doesn't accept the credential.
     pub fn authenticate(cluster: &Cluster, log: &AuditLog, claim: Claim) -> Result<Caller, Status> {
         let mut identity = identify(cluster, &claim.credential)?;
+        // `clusterctl ui` asks for an operator's rights at most, so that its link can't obtain
+        // credentials that outlast it.
         if claim.is_without_admin {
             identity.spec.roles = identity
                 .spec
@@ -243,6 +247,8 @@ impl Caller {
         }
     }
 
+    /// Adds the caller's details to an audit entry, and writes it. A failure refuses the call,
+    /// unless the caller is a cluster admin.
     async fn append(&self, mut entry: Entry) -> Result<(), Status> {
         for text in entry.objects.iter_mut().chain([&mut entry.detail]) {
             shorten(text, AUDIT_TEXT_BYTES_MAX);
@@ -261,6 +267,7 @@ impl Caller {
             return appended.map_err(|error| Reason::AuditLogFull.status(error.to_string()));
         }
 
+        // An admin must be able to repair the cluster even if the audit log can't be written.
         if let Err(error) = self.log.append(entry.clone(), Quota::Unlimited).await {
             tracing::error!(?entry, "{error}");
         }

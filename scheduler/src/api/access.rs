@@ -154,8 +154,8 @@ pub(super) fn namespace_of(state: &State, object: &str) -> Option<String> {
     Some(namespace.into())
 }
 
-/// Returns the objects that a user's operation changes. One that isn't listed takes a cluster-wide
-/// role.
+/// Returns the objects that a user's operation changes. An operation that isn't listed here changes
+/// `cluster`, which requires a cluster-wide role.
 pub(super) fn objects_of(op: &Op) -> Vec<String> {
     match op {
         Op::IfMatch { op, .. } => objects_of(op),
@@ -208,8 +208,8 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         }
         Op::ChangeMembership(change) => vec![format!("scheduler/{}", change.id())],
         Op::DeleteImage { reference } => vec![format!("image/{reference}")],
-        // Whoever may apply a workload may have its image pulled. The calls about images audit
-        // their names.
+        // Whoever may apply a workload may have its image pulled, so this needs no further right.
+        // The image calls write the images' names to the audit log themselves.
         Op::ImportImage(_) => Vec::new(),
         _ => vec!["cluster".into()],
     }

@@ -75,7 +75,8 @@ impl ApplyService for Api {
     async fn apply(&self, request: Request<wire::ApplyRequest>) -> RpcResult<Self::ApplyStream> {
         let request = request.into_inner();
         let namespace = Some(request.namespace).filter(|name| !name.is_empty());
-        // Aliases can expand even a short text.
+        // YAML aliases can expand even a short text, so `u64::MAX` declares the work as long, which
+        // gives it its own thread.
         let (items, origin) = self
             .compute(u64::MAX, move || {
                 let (definitions, origin) = read_documents(&request.manifests, request.documents)?;
@@ -134,9 +135,12 @@ impl Api {
         Ok((state, results.pop().ok_or_else(|| Status::internal("the document has no result"))?))
     }
 
-    /// Updates a workload in one round of Raft instead of two, if its containers stay the same, so
-    /// that no node is asked. Returns `None`, and changes nothing, for other documents and for
-    /// refusals, which may be due to an outdated state.
+    /// Updates a workload without a read barrier, which saves one of two rounds of Raft. That is
+    /// possible only if no node has to be asked about its containers. A precondition in the log
+    /// entry detects an outdated state instead.
+    ///
+    /// Returns `None`, and changes nothing, if the caller must take the ordinary path: for other
+    /// documents, for dry runs, and for refusals, which may be due to an outdated state.
     async fn try_update_without_barrier(
         &self,
         item: &Item,
@@ -154,7 +158,8 @@ impl Api {
         let precondition = Precondition::of(&before, self.user().as_deref(), &workload.name);
         options.write.check()?;
 
-        // A retry may take the other path, and must be the same operation.
+        // Even one step is a transaction, as on the ordinary path. A retry may take that path, and
+        // its request ID must stand for the same operation.
         let op = Op::Transaction { steps: vec![self.step(item, options)?] };
         let written =
             self.write_checked(&before, op, options.write.clone(), Some(precondition)).await?;
@@ -164,18 +169,20 @@ impl Api {
         Ok(Some((state, applied)))
     }
 
-    /// A declarative object needs the right of its own `Put` call.
+    /// Passes a read barrier, checks that the caller may write all items, and audits the call.
     pub(super) async fn authorize_items(
         &self,
         items: &[Item],
         options: &ApplyOptions,
     ) -> Result<(), Status> {
         self.read_barrier().await?;
+        // A declarative object, such as a namespace or a user, needs the right of its kind's `Put`
+        // call. A kind without such a call is for cluster admins only.
         for item in items {
             let Checked::Object(object) = &item.object else { continue };
-            let put = format!("put{}", object.spec.kind());
+            let put_call = format!("put{}", object.spec.kind());
             let right = access::calls()
-                .find(|(call, _)| call.eq_ignore_ascii_case(&put))
+                .find(|(call, _)| call.eq_ignore_ascii_case(&put_call))
                 .map(|(_, right)| right);
             self.require(
                 right.unwrap_or(Right::Cluster(Role::Admin)),
@@ -187,7 +194,10 @@ impl Api {
         self.authorize(&objects, options.write.detail()).await
     }
 
-    /// [`Api::authorize_items`] has passed a read barrier, so this scheduler's state is recent
+    /// Pulls the items' images, has nodes check their containers, and writes the items as one
+    /// transaction. Returns the resulting state, and one result per item in the order of `items`.
+    ///
+    /// Call [`Api::authorize_items`] first. Its read barrier makes this scheduler's state recent
     /// enough for every check.
     pub(super) async fn apply_all(
         &self,
@@ -208,17 +218,20 @@ impl Api {
             .await
             .map_err(|errors| origin.error(errors))?;
 
-        // Secrets come first and workloads last, because of what refers to what.
+        // An object must be written after those that it refers to: secrets first, workloads last.
+        // `order` has the index in `items` of each step of the transaction.
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by_key(|i| (!items[*i].is_secret(), items[*i].workload().is_some()));
         let steps =
             order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
         let op = Op::Transaction { steps };
 
-        // The pulls may have taken long.
+        // The pulls may have taken long, so check that the caller still has access.
         self.authorize(&[], "").await?;
         let is_dry_run = options.write.validate_only;
         let mut before = self.stale_snapshot();
+        // A dry run skips the steps that precede the write, so its copy of the state pretends that
+        // they have happened.
         if is_dry_run {
             assume_reassigned(&mut before, &options.reassigned);
             for (i, workload) in workloads(items) {
@@ -232,6 +245,7 @@ impl Api {
             return Err(Status::internal("the transaction has no replies"));
         };
 
+        // Put the replies back in the order of `items`.
         let mut replies: Vec<_> = order.into_iter().zip(replies).collect();
         replies.sort_by_key(|(i, _)| *i);
         if is_dry_run {
@@ -271,11 +285,11 @@ impl Api {
         warnings: &mut [Vec<String>],
     ) -> Result<(), DocumentError> {
         let state = self.stale_snapshot();
-        let mut done = Vec::new();
+        let mut already_pulled = Vec::new();
         for (i, CheckedWorkload { name, spec, .. }) in workloads(items) {
             for (position, container) in spec.template.containers.iter().enumerate() {
                 let wanted @ (image, _) = (&container.image, container.image_pull_policy);
-                if done.contains(&wanted) || !needs_pull(&state, container) {
+                if already_pulled.contains(&wanted) || !needs_pull(&state, container) {
                     continue;
                 }
 
@@ -284,7 +298,7 @@ impl Api {
                 warnings[i]
                     .extend(pulled.map_err(|status| (i, pull_error(status, &field(), image)))?);
 
-                done.push(wanted);
+                already_pulled.push(wanted);
             }
         }
 
@@ -343,12 +357,14 @@ impl Api {
         Ok(if_match(item.change(), &item.etag, op))
     }
 
+    /// Builds the API's result for one item from its reply, and from the states before and after
+    /// the write. `check_warnings` come from the pulls and the nodes' checks.
     fn result(
         &self,
         (before, state): (&State, &State),
         item: &Item,
         reply: Reply,
-        found: Vec<String>,
+        check_warnings: Vec<String>,
     ) -> Result<Applied, Status> {
         Ok(match (&item.object, reply) {
             (Checked::Workload(workload), Reply::Workload { change, warnings }) => {
@@ -358,7 +374,7 @@ impl Api {
                     workload: Some(self.written(state, &workload.name)?),
                     change: render_change(change),
                     previous: previous.map(|old| dray_api::spec::write(old.spec.clone())),
-                    warnings: [warnings, found].concat(),
+                    warnings: [warnings, check_warnings].concat(),
                 })
             }
             (Checked::Secret(CheckedSecret { id, .. }), Reply::Secret { change, effects }) => {
@@ -449,25 +465,28 @@ impl Origin {
     /// Combines the errors of documents into one that names their fields. An error that isn't about
     /// a document, such as a lost leader, is returned as it is.
     fn error(&self, mut errors: Vec<DocumentError>) -> Status {
-        let other = errors
+        // A call that writes a single object has no documents to name, so its error also stays as
+        // it is.
+        let passed_through = errors
             .iter()
             .position(|(_, status)| matches!(self, Origin::Single) || is_about_cluster(status));
-        if let Some(other) = other {
-            return errors.swap_remove(other).1;
+        if let Some(passed_through) = passed_through {
+            return errors.swap_remove(passed_through).1;
         }
 
-        let mut all = Vec::new();
+        let mut violations = Vec::new();
         for (i, status) in &errors {
-            all.extend(
+            violations.extend(
                 violations_of(status).into_iter().map(|violation| self.locate(*i, violation)),
             );
         }
 
+        // The first error decides the reason and the line number.
         let reason = errors
             .first()
             .and_then(|(_, status)| Reason::of(status))
             .unwrap_or(Reason::InvalidField);
-        let status = reason.with_violations(&ValidationError { violations: all });
+        let status = reason.with_violations(&ValidationError { violations });
         with_line(status, errors.first().and_then(|error| self.line_of(error)))
     }
 

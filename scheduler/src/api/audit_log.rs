@@ -19,6 +19,8 @@ struct Source {
 }
 
 impl Api {
+    /// Streams the entries of all schedulers' audit logs, oldest first. If a log can't be read to
+    /// its end, the others are still sent, and the stream then fails.
     pub(super) fn merged_audit_logs(
         &self,
         request: ExportAuditLogRequest,
@@ -30,13 +32,14 @@ impl Api {
         }
 
         produce(|out| async move {
+            // Each source stays one entry ahead, in `next`, so that the earliest can be chosen.
             for source in &mut sources {
                 source.next = source.entries.try_next().await;
             }
 
             while let Some(source) = earliest(&mut sources) {
-                let following = source.entries.try_next().await;
-                if let Ok(Some(entry)) = std::mem::replace(&mut source.next, following) {
+                let read_ahead = source.entries.try_next().await;
+                if let Ok(Some(entry)) = std::mem::replace(&mut source.next, read_ahead) {
                     out.send(entry).await?;
                 }
             }

@@ -70,6 +70,8 @@ impl BalancerService for Api {
 
         let trigger = RebalanceTrigger::User(max_migrations);
         self.read_barrier().await?;
+        // Usage metrics aren't in the Raft log, so the plan is made here, and the command carries
+        // the migrations that it has chosen.
         let planned =
             with_metrics(&self.cluster, UsageDetail::Histories, |state, metrics, now_ms| {
                 let loads = metrics.loads(state, now_ms);
@@ -96,24 +98,28 @@ impl BalancerService for Api {
     ) -> RpcResult<wire::ListTaskUsageResponse> {
         let wire::ListTaskUsageRequest { workload, nodes } = request.into_inner();
         let workload: Option<WorkloadName> = parse_optional(&workload, "workload")?;
-        let named: BTreeSet<NodeName> =
+        let named_nodes: BTreeSet<NodeName> =
             nodes.iter().map(|node| parse_field(node, "nodes")).collect::<Result<_, _>>()?;
         if let Some(name) = &workload {
             self.check_object(&format!("workload/{name}"))?;
         }
 
+        // `None` means that the caller may see all namespaces.
         let visible = self.namespaces();
         self.read_barrier().await?;
-        let detail = UsageDetail::HistoriesOf(&named);
+        let detail = UsageDetail::HistoriesOf(&named_nodes);
         let items = with_metrics(&self.cluster, detail, |state, metrics, now_ms| {
             let mut items = Vec::new();
-            for node in
-                state.nodes().keys().filter(|node| named.is_empty() || named.contains(*node))
+            for node in state
+                .nodes()
+                .keys()
+                .filter(|node| named_nodes.is_empty() || named_nodes.contains(*node))
             {
                 for (task, history) in metrics.tasks_on(state, node, now_ms) {
                     let is_selected = workload.as_ref().is_none_or(|name| task.workload == *name);
-                    let is_visible =
-                        visible.as_ref().is_none_or(|own| own.contains(task.namespace()));
+                    let is_visible = visible
+                        .as_ref()
+                        .is_none_or(|namespaces| namespaces.contains(task.namespace()));
                     if is_selected && is_visible {
                         items.push(render_task(state, node, task, history));
                     }

@@ -223,6 +223,8 @@ impl Kind for wire::Checkpoint {
 /// Chooses the node to export a checkpoint from. Prefers a ready node that has the checkpoint and
 /// all earlier ones that it builds on, then one that has the checkpoint's file and can fetch the
 /// rest.
+///
+/// Returns the node's name, its agent's address, and the digest of the checkpoint's file.
 fn export_source(
     state: &State,
     name: &CheckpointName,
@@ -234,7 +236,7 @@ fn export_source(
         .filter_map(|name| state.node(name))
         .filter(|node| node.is_ready())
         .min_by_key(|node| {
-            chain(state, checkpoint).filter(|one| !one.holders.contains(&node.name)).count()
+            chain(state, checkpoint).filter(|link| !link.holders.contains(&node.name)).count()
         });
     let Some(node) = best else {
         return Err(Refusal::CheckpointUnavailable {

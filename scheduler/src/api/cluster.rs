@@ -115,9 +115,10 @@ impl ClusterService for Api {
             return Err(Status::internal("resuming did not return the differences"));
         };
 
-        let differences = differences
-            .into_iter()
-            .map(|one| wire::Difference { object: one.object, change: one.change });
+        let differences = differences.into_iter().map(|difference| wire::Difference {
+            object: difference.object,
+            change: difference.change,
+        });
         Ok(Response::new(wire::ResumeClusterResponse {
             generation: state.identity().generation(),
             differences: differences.collect(),

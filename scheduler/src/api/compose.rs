@@ -62,8 +62,10 @@ impl ComposeService for Api {
             None => WAIT_TIMEOUT_DEFAULT,
         };
 
+        // `u64::MAX` declares the work as long, which gives it its own thread.
         let converted = self.compute(u64::MAX, move || request::convert(request)).await??;
-        // The checks that follow reveal what the namespace has.
+        // Check the caller's access to the namespace first, because the errors of the later checks
+        // reveal what is in it.
         let state = self.snapshot().await?;
         self.check_object(&key("namespace", &converted.name))?;
 
@@ -112,10 +114,16 @@ impl Deployment {
         self.out.report_results(results).await
     }
 
+    /// Deploys the project, and reports each step's results to the client.
     async fn run(&self) -> Result<(), Status> {
         let items = &self.project.items;
+        // A dry run of the whole project finds errors and pulls the images before any object
+        // changes.
         self.apply(0..items.len(), ApplyOptions { pull: true, ..self.dry_run_options() }).await?;
 
+        // Everything but the workloads is applied at once. The project's workloads are deferred:
+        // they pick up changed secrets when they are applied below, so that each restarts only
+        // once.
         let first_workload = items.partition_point(|item| item.workload().is_none());
         if first_workload > 0 {
             let deferred = self.project.workloads().map(|workload| workload.name.clone()).collect();
@@ -126,6 +134,7 @@ impl Deployment {
 
         self.reassign_volumes().await?;
 
+        // Workloads are applied one by one, because each may have to wait for earlier ones.
         let mut applied = Vec::new();
         for position in first_workload..items.len() {
             self.wait_for_dependencies(position, &applied).await?;

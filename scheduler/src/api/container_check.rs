@@ -48,8 +48,13 @@ impl Api {
         name: &WorkloadName,
         template: &Template,
     ) -> Result<Vec<String>, Status> {
-        let checks: Vec<_> =
-            template.containers.iter().map(|one| prepare_check(state, name, one)).collect();
+        let checks: Vec<_> = template
+            .containers
+            .iter()
+            .map(|container| prepare_check(state, name, container))
+            .collect();
+        // A container that needs no check yields `None`. One that no node answers for in time
+        // yields a warning.
         let responses = checks.into_iter().map(|check| async {
             let check = check?;
             self.charge(AGENT_CALL_COST).await;

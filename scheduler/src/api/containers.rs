@@ -133,7 +133,8 @@ impl ContainerService for Api {
             WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         options.check()?;
 
-        // The agent remembers the request, so it must be short.
+        // The agent remembers the request's ID to recognize a retry. `check` has limited its
+        // length, and scoping keeps different users' IDs apart.
         request.request_id = self.scoped_request_id(&options);
         request.signal = number.to_string();
 
@@ -185,17 +186,19 @@ impl ContainerService for Api {
         let mut responses = stream::iter(by_node)
             .map(|tasks| self.stats_of_node(tasks))
             .buffer_unordered(STATS_NODES_MAX);
-        let mut all = wire::ListContainerStatsResponse::default();
+        let mut merged = wire::ListContainerStatsResponse::default();
 
+        // A node that fails only causes a warning, so that the other nodes' statistics still
+        // arrive.
         while let Some(response) = responses.next().await {
             match response {
-                Ok(response) => all.items.extend(response.items),
-                Err(status) => all.warnings.push(status.message().to_owned()),
+                Ok(response) => merged.items.extend(response.items),
+                Err(status) => merged.warnings.push(status.message().to_owned()),
             }
         }
 
-        all.items.sort_by_cached_key(|stats| stats.task.parse::<TaskId>().ok());
-        Ok(Response::new(all))
+        merged.items.sort_by_cached_key(|stats| stats.task.parse::<TaskId>().ok());
+        Ok(Response::new(merged))
     }
 
     async fn list_file_changes(
@@ -284,8 +287,8 @@ fn pick_ready_task(state: &State, workload: &Workload) -> Result<TaskId, Status>
     Ok(ready[turn].id.clone())
 }
 
-/// Resolves task and workload names to running tasks, grouped by node. No names means all in the
-/// `visible` namespaces.
+/// Resolves task and workload names to running tasks, grouped by node. Without names, returns all
+/// in the `visible` namespaces, where `None` means every namespace.
 fn running_by_node(
     state: &State,
     names: &[String],
@@ -304,7 +307,7 @@ fn running_by_node(
     for task in state.tasks().values().filter(|task| task.observed.phase == TaskPhase::Running) {
         let id = task.id.to_string();
         let is_selected = if named.is_empty() {
-            visible.is_none_or(|own| own.contains(task.id.namespace()))
+            visible.is_none_or(|namespaces| namespaces.contains(task.id.namespace()))
         } else {
             named.contains(task.id.workload.as_str()) || named.contains(id.as_str())
         };

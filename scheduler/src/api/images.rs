@@ -85,9 +85,11 @@ impl ImageService for Api {
         let receiver = self.read(receiver).await?;
         let (node, address) = receiver
             .ok_or_else(|| no_node("no node is ready to import the image; start a node agent"))?;
-        let (messages, broken) = stream::forward_until_error(first, archive, |_| Ok(()));
+        // The node sees a failed upload only as a stream that ends early, so the client's error is
+        // kept separately.
+        let (messages, upload_error) = stream::forward_until_error(first, archive, |_| Ok(()));
         let response = self.agents.stream_client(&node, address)?.import_image(messages).await;
-        let response = broken.finish(response, &node)?;
+        let response = upload_error.finish(response, &node)?;
 
         self.read(|state| check_names(state, &start, &response.images)).await?.map_err(
             |problem| {
@@ -317,13 +319,15 @@ fn check_names(
         return Err(format!("more than {IMPORTED_NAMES_MAX} images"));
     }
 
-    let names =
+    let requested =
         if start.name.is_empty() { &start.names[..] } else { std::slice::from_ref(&start.name) };
     for image in images {
-        let is_allowed = if names.is_empty() {
+        // If the user gave no name, the archive's own names count, but they may not replace an
+        // image with other content.
+        let is_allowed = if requested.is_empty() {
             state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest)
         } else {
-            names.iter().any(|name| normalized(name) == image.reference)
+            requested.iter().any(|name| normalized(name) == image.reference)
         };
         if !is_allowed {
             return Err(format!(
@@ -351,6 +355,7 @@ pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
 /// state. Returns one warning per image.
 pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<String> {
     let mut warnings = Vec::new();
+    // An image needs a node that holds it, and for a dry run any ready node will do.
     let Some(node) = state.ready_nodes().next().map(|node| node.name.clone()) else {
         return warnings;
     };

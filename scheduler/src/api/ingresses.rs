@@ -44,6 +44,8 @@ impl IngressService for Api {
             self.compute(u64::MAX, move || objects::definitions(&state, &request)).await??;
 
         let mut items = Origin::Single.check(definitions.clone(), None)?;
+        // The namespace and the routes secret are included only if they were missing. They must not
+        // replace ones that have been created since.
         for (item, definition) in items.iter_mut().zip(&definitions) {
             let (_, metadata) = identify(definition);
             if [NAMESPACE, ROUTES_SECRET].contains(&metadata.name.as_str()) {
@@ -57,6 +59,7 @@ impl IngressService for Api {
 
         let api = self.clone();
         Ok(produce(move |out| async move {
+            // A dry run also shows the documents that would be applied.
             if validate_only {
                 for definition in definitions {
                     let document = wire::Document { object: Some(definition) };

@@ -35,11 +35,14 @@ pub(super) fn server(api: Api) -> JoinServiceServer<Joins> {
 }
 
 impl JoinService for Joins {
+    /// Enrolls a new machine's key with a join token, and returns its certificate and settings. If
+    /// the token is for a scheduler, this also adds the machine's scheduler to the cluster.
     async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinResponse> {
         let cluster = &self.api.cluster;
         let JoinRequest { secret, name, request, scheduler_address } = request.into_inner();
         let (id, hash) = identify(&secret);
-        // This scheduler may not have applied the token's creation yet.
+        // This scheduler may not have applied the token's creation yet, so it looks again after a
+        // read barrier. Anybody can cause that, so only a few such calls may wait at a time.
         if cluster.handle().view(|state| find_token(state, &id, &hash)).is_err() {
             let Ok(_permit) = self.catch_ups.try_acquire() else {
                 return Err(
@@ -54,24 +57,31 @@ impl JoinService for Joins {
             .map_err(|_| invalid("request", "must be signed by a P-256 key"))?;
         let join = TrustChange::Join { token: id.clone(), node: node.clone(), key: key.id() };
         let (state, _) = self.api.write(Op::ChangeTrust(join), WriteOptions::default()).await?;
-        let labels =
-            state.trust().nodes.get(&node).map(|own| own.labels.clone()).unwrap_or_default();
+        let labels = state
+            .trust()
+            .nodes
+            .get(&node)
+            .map(|enrollment| enrollment.labels.clone())
+            .unwrap_or_default();
 
         let scheduler = find_token(&state, &id, &hash)?.used_by.and_then(|used| used.scheduler_id);
         let scheduler = scheduler.map(|id| self.setup(&state, id)).transpose()?;
         if scheduler.is_some() && !scheduler_address.is_empty() {
-            // The connection is anonymous, so it may be closed before a large state is sent.
+            // The connection is anonymous, so it may be closed before a large state has been sent
+            // to the new scheduler. A separate Tokio task finishes even then.
             let api = self.api.clone();
             let request = AddSchedulerRequest { address: scheduler_address, validate_only: false };
             let added = tokio::spawn(async move { api.add(request).await }).await;
             added.map_err(|error| Status::internal(error.to_string()))??;
         }
 
-        let oldest = state.nodes().values().min_by_key(|one| one.registered_ms);
+        // The new node inherits the settings that nodes have in common from the oldest one.
+        let oldest_node = state.nodes().values().min_by_key(|other| other.registered_ms);
         Ok(Response::new(JoinResponse {
-            encrypted: oldest.is_some_and(|one| !one.info.capabilities.public_key.is_empty()),
-            common_settings: oldest
-                .map(|one| one.info.capabilities.common_settings.clone())
+            encrypted: oldest_node
+                .is_some_and(|oldest| !oldest.info.capabilities.public_key.is_empty()),
+            common_settings: oldest_node
+                .map(|oldest| oldest.info.capabilities.common_settings.clone())
                 .unwrap_or_default(),
             schedulers: addresses(&state),
             credentials: Renewer::without_certificate(Peer::Node(node), key).next(cluster)?,

@@ -320,33 +320,38 @@ impl Api {
         caller.check_object(&K::change(id).to_string(), K::namespace(state, id).as_deref())
     }
 
+    /// Returns one page of the selected objects. A `size` of zero means the default, and `token`
+    /// comes from the previous page. The returned token is empty on the last page.
     pub(super) async fn list<K: Kind>(
         &self,
         selection: Selection<K>,
         (size, token): (u32, &str),
         allow_stale: bool,
     ) -> Result<Page<K>, Status> {
-        let after = selection.parse_token(token)?;
+        let after_id = selection.parse_token(token)?;
         let size = if size == 0 { PAGE_SIZE_DEFAULT } else { size.min(PAGE_SIZE_MAX) };
         let state = if allow_stale { self.stale_snapshot() } else { self.snapshot().await? };
+        // Rendering counts against the caller's share of this scheduler's time, until `turn` is
+        // dropped.
         let turn = self.turn().await;
         let bytes_max = if self.is_tenant() { TENANT_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX };
         let mut items = Vec::<K>::new();
         let mut bytes = 0;
 
-        let mut next = String::new();
+        let mut next_token = String::new();
         let mut view = View::new(self, &state);
-        let mut last = None;
-        for (id, record) in selection.records(&state, after) {
+        let mut last_id = None;
+        for (id, record) in selection.records(&state, after_id) {
             if items.len() >= size as usize || bytes >= bytes_max {
-                next =
-                    last.map(|last: &K::Id| selection.token(&last.to_string())).unwrap_or_default();
+                next_token = last_id
+                    .map(|last_id: &K::Id| selection.token(&last_id.to_string()))
+                    .unwrap_or_default();
                 break;
             }
 
             let object: K = view.render(id, record);
             bytes += object.encoded_len();
-            last = Some(id);
+            last_id = Some(id);
 
             items.push(object);
         }
@@ -356,10 +361,13 @@ impl Api {
             K::enrich(self, &mut items).await;
         }
 
-        Ok((items, next, state.applied()))
+        Ok((items, next_token, state.applied()))
     }
 
     /// Waits until `judge` finds an object's condition met or failed.
+    ///
+    /// `condition` is the name of one of the object's conditions, or `Deleted` to wait until the
+    /// object is gone. Fails after `timeout`, or if this scheduler loses the leader.
     pub(super) async fn wait<K: Kind>(
         &self,
         name: &str,
@@ -378,7 +386,8 @@ impl Api {
 
         loop {
             let turn = self.turn().await;
-            let checking = Instant::now();
+            let check_started = Instant::now();
+            // A volatile object can change without a log entry, so it is also checked periodically.
             let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
                 return if is_deletion {
                     Ok(Response::new(K::named(name)))
@@ -408,9 +417,9 @@ impl Api {
             }
 
             drop(turn);
-            let left = || timeout.saturating_sub(started.elapsed());
+            let time_left = || timeout.saturating_sub(started.elapsed());
             // However busy the cluster is, a waiter takes at most a tenth of a CPU.
-            sleep(WAIT_PAUSE_MIN.max(10 * checking.elapsed()).min(left())).await;
+            sleep(WAIT_PAUSE_MIN.max(10 * check_started.elapsed()).min(time_left())).await;
 
             // Cancel safe: all arms only wait. The senders live as long as `raft`.
             tokio::select! {
@@ -418,7 +427,7 @@ impl Api {
                 _ = status.changed() => {}
                 () = self.cluster.clone().until_stale(STALENESS_MAX) => {}
                 () = sleep(RECHECK_INTERVAL), if is_volatile => {}
-                () = sleep(left()) => {}
+                () = sleep(time_left()) => {}
             }
 
             self.require_leader().await?;

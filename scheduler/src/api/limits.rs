@@ -18,14 +18,14 @@ const MESSAGES_MAX: usize = 50_000;
 /// Size of the header that gRPC puts before a message: a flag and the message's length.
 const HEADER_BYTES: usize = 5;
 
-/// Checks the calls whose requests have lists of messages. Those of other callers than users are
-/// refused unread later.
+/// Counts the nested messages of a request before it is decoded, for the calls whose requests have
+/// lists of messages. A request that isn't from a user passes, because it is refused unread later.
 ///
 /// # Errors
 /// Returns the response to send: `OUT_OF_RANGE` if the body is incomplete or too large, and
 /// `INVALID_ARGUMENT` if it has too many parts or isn't one valid, uncompressed message.
 pub async fn check_request(request: Request) -> Result<Request, Response> {
-    let count = match request.uri().path() {
+    let count_messages = match request.uri().path() {
         _ if request.extensions().get::<Arc<Caller>>().is_none() => return Ok(request),
         "/dray.v1.ComposeService/ApplyCompose" => nested_messages::<ApplyComposeRequest>,
         "/dray.v1.ApplyService/Apply" => nested_messages::<ApplyRequest>,
@@ -40,7 +40,7 @@ pub async fn check_request(request: Request) -> Result<Request, Response> {
         return Err(Status::out_of_range(message).into_http());
     };
 
-    let problem = match only_message(&bytes).and_then(count) {
+    let problem = match only_message(&bytes).and_then(count_messages) {
         Some(..=MESSAGES_MAX) => return Ok(Request::from_parts(head, bytes.into())),
         Some(_) => format!("has more than {MESSAGES_MAX} parts; apply fewer objects at once"),
         None => "must be one valid, uncompressed message".into(),

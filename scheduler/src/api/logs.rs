@@ -38,6 +38,8 @@ impl Api {
         Ok((agent.node, lines))
     }
 
+    /// Copies the log `first` to the client. If the request follows the log, keeps reopening it
+    /// wherever the task runs, until the task has exited, stopped or been deleted.
     async fn follow_log(
         &self,
         task: &TaskId,
@@ -74,12 +76,15 @@ async fn copy(
     loop {
         match lines.message().await {
             Ok(Some(response)) => {
+                // The cursor now says where to resume. The request's original starting point would
+                // skip or repeat lines.
                 request.after = response.cursor.or(request.after);
                 request.tail_lines = None;
                 request.since = None;
                 out.send(response).await?;
             }
             Ok(None) => return Ok(()),
+            // A root cause means that the connection has failed, not that the agent has refused.
             Err(status)
                 if request.follow
                     && (status.code() == Code::Unavailable || root_cause(&status).is_some()) =>

@@ -49,19 +49,20 @@ impl MaintenanceService for Api {
         let start =
             Op::Maintain(MaintenanceChange::Start { spec: spec.clone(), nodes: nodes.clone() });
 
-        let seen = self.observe_for_maintenance(true).await;
+        let observation = self.observe_for_maintenance(true).await;
         let forecasts = tokio::task::spawn_blocking(move || {
-            forecast(&state, &spec, &nodes, &seen, validate_only)
+            forecast(&state, &spec, &nodes, &observation, validate_only)
         })
         .await
         .map_err(|error| Status::internal(error.to_string()))?;
 
-        // A retry of the request that has started the maintenance finds its first node draining, or
-        // down.
+        // Refuse to start if a node is blocked. A dry run reports the blockers instead. The check
+        // is also skipped while a maintenance is open, because this may be a retry of the request
+        // that has started it, which would find its first node draining or down.
         let is_open = self.stale_snapshot().open_maintenance().is_some();
         if !validate_only
             && !is_open
-            && let Some(problem) = forecasts.iter().find_map(|one| one.blocker.clone())
+            && let Some(problem) = forecasts.iter().find_map(|forecast| forecast.blocker.clone())
         {
             return Err(refusal_status(Refusal::Maintenance { problem }));
         }
@@ -233,12 +234,13 @@ fn duration_or(given: Option<prost_types::Duration>, default: Duration) -> Durat
     if given.is_some() { Duration::from_millis(given.ms()) } else { default }
 }
 
-/// Omits the command, which may have a password.
+/// Renders the latest maintenance. Omits its command, which may contain a password.
 fn render(state: &State) -> Result<wire::Maintenance, Status> {
     let maintenance: &Maintenance = state.maintenance().ok_or_else(|| {
         refusal_status(Refusal::UnknownObject { key: "maintenance/latest".into() })
     })?;
-    let with_agent: Vec<u64> =
+    // A maintenance works through node agents, so it skips a scheduler whose machine has none.
+    let schedulers_on_nodes: Vec<u64> =
         state.nodes().values().filter_map(|node| scheduler_on(state, node)).collect();
     Ok(wire::Maintenance {
         phase: wire::MaintenancePhase::from(maintenance.phase).into(),
@@ -254,7 +256,7 @@ fn render(state: &State) -> Result<wire::Maintenance, Status> {
             .current()
             .keys()
             .copied()
-            .filter(|id| !with_agent.contains(id))
+            .filter(|id| !schedulers_on_nodes.contains(id))
             .collect(),
     })
 }

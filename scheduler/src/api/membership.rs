@@ -25,9 +25,12 @@ impl Api {
         &self,
         request: wire::BootstrapClusterRequest,
     ) -> Result<wire::BootstrapClusterResponse, Status> {
-        let own = self.cluster.local_status();
-        let created = own.cluster_id.is_empty();
-        let node = own
+        let local = self.cluster.local_status();
+        // A scheduler that already has a cluster succeeds without doing anything.
+        let is_new = local.cluster_id.is_empty();
+        // A node or scheduler of an existing cluster suggests that this scheduler has lost its
+        // data.
+        let node = local
             .refused_nodes
             .iter()
             .next()
@@ -37,7 +40,7 @@ impl Api {
             .cluster
             .other_cluster()
             .map(|id| format!("cluster {id} has contacted this scheduler"));
-        if created
+        if is_new
             && !request.force
             && let Some(sign) = node.or(scheduler)
         {
@@ -48,12 +51,15 @@ impl Api {
         }
 
         self.audit_without_leader(request.validate_only).await?;
-        if created && !request.validate_only {
+        if is_new && !request.validate_only {
             self.cluster.handle().bootstrap(self.cluster.address()).await?;
             tracing::info!("bootstrapped the cluster");
         }
 
-        Ok(wire::BootstrapClusterResponse { cluster_id: self.cluster.cluster_id(), created })
+        Ok(wire::BootstrapClusterResponse {
+            cluster_id: self.cluster.cluster_id(),
+            created: is_new,
+        })
     }
 
     /// Adds the scheduler at an address as a learner and sends it the state, or records a member's
@@ -63,44 +69,46 @@ impl Api {
         request: wire::AddSchedulerRequest,
     ) -> Result<VoterStatus, Status> {
         let address: SocketAddr = parse_field(&request.address, "address")?;
-        let own = self.cluster.local_status();
-        if own.cluster_id.is_empty() {
+        let local = self.cluster.local_status();
+        if local.cluster_id.is_empty() {
             return Err(ReadError::Uninitialized.into());
         }
 
         let channel = self.cluster.peers().connect(address, ExpectedPeer::AnyScheduler);
         let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
-        let other = match self.cluster.fetch_status(channel.clone()).await {
+        let candidate = match self.cluster.fetch_status(channel.clone()).await {
             Err(why) if is_removal(&self.cluster, &why) => return Err(ReadError::Removed.into()),
             fetched => fetched.map_err(|why| unreachable(address, &why))?,
         };
 
         if let Some(problem) =
-            misfit(&own, &other, address, self.stale_snapshot().cluster_version())
+            misfit(&local, &candidate, address, self.stale_snapshot().cluster_version())
         {
             return Err(Reason::MembershipRefused.status(problem));
         }
 
-        let id = other.id;
-        let is_empty = other.cluster_id.is_empty();
-        let change = if is_empty {
-            MembershipChange::Add { id, address, nonce: other.nonce }
+        let id = candidate.id;
+        // A scheduler without a cluster ID has no data. Any other belongs to this cluster already.
+        let is_new = candidate.cluster_id.is_empty();
+        let change = if is_new {
+            MembershipChange::Add { id, address, nonce: candidate.nonce }
         } else {
             MembershipChange::SetAddress { id, address }
         };
 
-        // The quorum for the change may include the member that has moved.
-        if !is_empty && !request.validate_only {
+        // Use the new address even before the log has it, because the quorum for that change may
+        // include the member that has moved.
+        if !is_new && !request.validate_only {
             self.cluster.peers().announce(id, address);
         }
 
         self.write(Op::ChangeMembership(change), WriteOptions::idempotent(request.validate_only))
             .await?;
-        if is_empty && !request.validate_only {
+        if is_new && !request.validate_only {
             self.initialize(id, channel).await?;
         }
 
-        Ok(other)
+        Ok(candidate)
     }
 
     async fn initialize(&self, id: u64, channel: Channel) -> Result<(), Status> {

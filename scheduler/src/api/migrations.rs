@@ -127,12 +127,14 @@ impl Api {
                 done => return done,
             };
 
-            let again = self.choose_targets(&params).await?;
-            if attempts == TARGET_SELECTION_ATTEMPTS_MAX || again == chosen {
+            // The state may have changed since the targets were chosen. Another attempt is
+            // worthwhile only if the choice is different now.
+            let chosen_again = self.choose_targets(&params).await?;
+            if attempts == TARGET_SELECTION_ATTEMPTS_MAX || chosen_again == chosen {
                 return Err(refused);
             }
 
-            chosen = again;
+            chosen = chosen_again;
             attempts += 1;
         }
     }

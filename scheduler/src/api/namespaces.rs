@@ -56,7 +56,8 @@ impl Kind for wire::Namespace {
     }
 
     fn affected(state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
-        // The state no longer says which namespace a removed image has counted against.
+        // The state no longer says which namespace a removed image has counted against, so all
+        // namespaces are affected.
         if changes.iter().any(|change| is_image_removal(state, change)) {
             let namespaces = state.objects().iter().filter(|(_, object)| Self::is_shown(object));
             let mut keys: BTreeSet<String> = namespaces.map(|(key, _)| key.clone()).collect();

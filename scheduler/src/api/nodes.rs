@@ -137,6 +137,8 @@ impl NodeService for Api {
 
         let loads = usage::loads(&self.cluster).await;
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
+        // The write only marks the node as draining. The response forecasts what the leader will do
+        // with its tasks.
         let DrainPlan { leaving, blocked, fallbacks, transfers } =
             plan_drain(ClusterSnapshot::with_loads(&state, &loads), &name);
 
@@ -171,16 +173,18 @@ impl Api {
             self.agents.peer_client(node, address)?.connections(ConnectionsRequest {}).await;
         let mut response = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
 
-        let all = state
+        // The agent identifies each task by an IP address. Replace it with the task's name, unless
+        // the task is gone.
+        let task_addresses = state
             .tasks()
             .values()
             .map(|task| (task.ip, &task.id))
             .chain(floating_ips::holders(state));
-        let names: BTreeMap<_, _> =
-            all.map(|(address, task)| (address.to_string(), task)).collect();
+        let task_by_address: BTreeMap<_, _> =
+            task_addresses.map(|(address, task)| (address.to_string(), task)).collect();
 
         for connections in &mut response.items {
-            if let Some(name) = names.get(&connections.task) {
+            if let Some(name) = task_by_address.get(&connections.task) {
                 connections.task = name.to_string();
             }
         }

@@ -64,6 +64,7 @@ impl Api {
             .await?
         {
             Ok(preflight) => Ok(self.inspect_on_source(preflight).await),
+            // A wrong request is an error. Any other refusal is the answer to the user's question.
             Err(refusal @ (Refusal::UnknownTask { .. } | Refusal::Invalid { .. })) => {
                 Err(refusal_status(refusal))
             }
@@ -81,6 +82,8 @@ impl Api {
         }
     }
 
+    /// Has the source's agent inspect the task, and adds the scheduler's finding to the agent's. If
+    /// the inspection fails, that becomes a finding too.
     async fn inspect_on_source(
         &self,
         preflight: SourcePreflight,
@@ -113,6 +116,7 @@ impl Api {
     }
 }
 
+/// Runs the scheduler's checks of a migration, and builds the request for the source's agent.
 fn prepare_preflight(
     snapshot: &ClusterSnapshot<'_>,
     migration_request: MigrationRequest<'_>,

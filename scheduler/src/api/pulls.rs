@@ -53,8 +53,8 @@ impl PullTurns {
 }
 
 impl Api {
-    /// Pulls an image. If that is for a tenant, it counts against the policy of the namespace
-    /// `pulled_for`.
+    /// Pulls an image, and streams the progress. `pulled_for` is set if the pull is for a tenant,
+    /// and names the namespace whose limits it counts against.
     pub(super) async fn pull(
         &self,
         request: wire::PullImageRequest,
@@ -67,6 +67,8 @@ impl Api {
             return Ok(response);
         }
 
+        // A namespace's pulls take turns, so that each is checked against the space that the
+        // earlier ones have left.
         let mut turn = None;
         if let Some(namespace) = &pulled_for {
             turn = Some(self.pull_turns.take(namespace).await);
@@ -83,11 +85,14 @@ impl Api {
 
         let registry =
             SecretId { kind: SecretKind::Registry, name: repository(&reference).0.to_string() };
+        // Unless an admin has configured the registry, a tenant must not be able to use it to probe
+        // the nodes' ports.
         if is_tenant && self.stale_snapshot().secret(&registry).is_none() {
             check_public(&registry.name)?;
-            // The others are mirrors, which an admin has configured.
-            if let Some(own) = repositories.last_mut() {
-                own.default_port_only = true;
+            // The image's registry is last. The earlier entries are mirrors, which an admin has
+            // configured.
+            if let Some(image_registry) = repositories.last_mut() {
+                image_registry.default_port_only = true;
             }
         }
 
@@ -108,7 +113,7 @@ impl Api {
         });
         let api = self.clone();
         Ok(Box::pin(progress.and_then(move |(node, event)| {
-            let _ends_with_the_stream = &turn;
+            let _held_until_stream_ends = &turn;
             api.clone().announce_if_done(node, reference.clone(), event, pulled_for.clone())
         })))
     }
@@ -169,7 +174,8 @@ impl Api {
             let message = Some(wire::apply_response::Message::Pull(pull));
             let response = wire::ApplyResponse { message };
             match progress {
-                // Otherwise, by not reading, a tenant could have a node store an image that is
+                // Never wait for a tenant to read. The image is recorded only at the end of this
+                // stream, so a tenant that stalled it could have a node store an image that is
                 // never counted.
                 Some(out) if self.is_tenant() => out.send_unless_full(response),
                 Some(out) => out.send(response).await?,

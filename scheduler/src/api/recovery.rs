@@ -53,6 +53,8 @@ impl Api {
         Ok(Box::pin(stream::iter(chunks)))
     }
 
+    /// Receives a backup, and makes this scheduler, which must have no data, the only member of the
+    /// backup's cluster. The cluster is then on hold.
     pub(super) async fn restore(
         &self,
         mut messages: Streaming<wire::RestoreClusterRequest>,
@@ -62,10 +64,10 @@ impl Api {
             return Err(invalid("start", "is required"));
         };
 
-        if let Some(own) = self.cluster.handle().cluster_id() {
+        if let Some(existing) = self.cluster.handle().cluster_id() {
             return Err(Reason::RecoveryRefused.status(format!(
-                "scheduler {} has the data of cluster {own}, which a restore would overwrite; if \
-                 the quorum is lost, use `clusterctl cluster recover`",
+                "scheduler {} has the data of cluster {existing}, which a restore would overwrite; \
+                 if the quorum is lost, use `clusterctl cluster recover`",
                 self.cluster.id()
             )));
         }
@@ -184,6 +186,8 @@ impl Api {
         }
     }
 
+    /// Makes this scheduler the only member of a cluster that has lost its quorum, keeping this
+    /// scheduler's state. The cluster is then on hold.
     pub(super) async fn recover(
         &self,
         validate_only: bool,
@@ -221,13 +225,18 @@ impl Api {
 /// Returns why the scheduler `own` must not take over its cluster, given the status of all members.
 fn recovery_blocker(
     own: &VoterStatus,
-    all: &[VoterStatus],
+    statuses: &[VoterStatus],
     members: &Members,
     knows_leader: bool,
 ) -> Option<String> {
-    let survivors = || all.iter().filter(|one| one.cluster_id == own.cluster_id);
-    let voting = survivors().filter(|one| members.voters().any(|voter| voter == one.id)).count();
-    if knows_leader || survivors().any(|one| one.leader) || 2 * voting > members.voters().count() {
+    // A member that is unreachable or has lost its data doesn't report this cluster's ID.
+    let survivors = || statuses.iter().filter(|status| status.cluster_id == own.cluster_id);
+    let surviving_voters =
+        survivors().filter(|status| members.voters().any(|voter| voter == status.id)).count();
+    if knows_leader
+        || survivors().any(|status| status.leader)
+        || 2 * surviving_voters > members.voters().count()
+    {
         return Some(
             "the cluster has its quorum, so there is nothing to recover; see `clusterctl cluster \
              status`"
@@ -235,8 +244,12 @@ fn recovery_blocker(
         );
     }
 
-    let last = |one: &VoterStatus| (one.last_term, one.last_index);
-    let newer = survivors().filter(|one| last(one) > last(own)).max_by_key(|one| last(one))?;
+    // As in a Raft election, the last entry's term and then its index say whose log is newer. If no
+    // survivor's is, nothing blocks the recovery.
+    let log_position = |status: &VoterStatus| (status.last_term, status.last_index);
+    let newer = survivors()
+        .filter(|status| log_position(status) > log_position(own))
+        .max_by_key(|status| log_position(status))?;
     Some(format!(
         "scheduler {} has newer data than scheduler {}; recover with --server {}",
         newer.id, own.id, newer.address

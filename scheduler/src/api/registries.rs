@@ -45,7 +45,7 @@ impl RegistryService for Api {
         )
         .await?;
 
-        let new = if replace {
+        let to_store = if replace {
             given.clone()
         } else {
             settings::merged(&given, &self.stored(&given.host).await?)
@@ -53,10 +53,10 @@ impl RegistryService for Api {
 
         // Only a newly given password is verified, so a mirror can be configured while the registry
         // is down.
-        let tried =
-            RegistrySettings { password: given.password, ..self.with_defaults(&new).await? };
-        let response = self.check_registry(tried).await?;
-        self.store(&new, validate_only).await?;
+        let to_verify =
+            RegistrySettings { password: given.password, ..self.with_defaults(&to_store).await? };
+        let response = self.check_registry(to_verify).await?;
+        self.store(&to_store, validate_only).await?;
 
         Ok(response)
     }

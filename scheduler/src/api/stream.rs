@@ -55,14 +55,14 @@ where
     });
 
     // A producer that has panicked or was dropped at shutdown must not look as if it had finished.
-    let interrupted = stream::once(task).filter_map(|ended| {
+    let error_if_interrupted = stream::once(task).filter_map(|ended| {
         std::future::ready(
             ended
                 .err()
                 .map(|_| Err(Status::unavailable("the scheduler has interrupted the stream"))),
         )
     });
-    Response::new(Box::pin(ReceiverStream::new(responses).chain(interrupted)))
+    Response::new(Box::pin(ReceiverStream::new(responses).chain(error_if_interrupted)))
 }
 
 /// Holds the error that terminated a client's request stream.

@@ -92,17 +92,19 @@ impl Kind for wire::Task {
 
     fn render<'a>(View { state, reasons, .. }: &mut View<'a>, task: &'a Arc<Task>) -> wire::Task {
         let observed = &task.observed;
-        let awaited = missing_image(state, task);
-        let message = match (reasons.of(task), awaited) {
-            (none, Some(image)) if none.is_empty() => {
+        let awaited_image = missing_image(state, task);
+        let message = match (reasons.of(task), awaited_image) {
+            (reason, Some(image)) if reason.is_empty() => {
                 format!("waiting for image {}", image.reference)
             }
             (message, _) => message,
         };
 
+        // While the task is neither ready nor failed, its `Ready` condition gives the same reason.
         let mut conditions = conditions::of_task(state, task);
-        for pending in
-            conditions.iter_mut().filter(|one| one.kind == READY && !one.status && !one.failed)
+        for pending in conditions
+            .iter_mut()
+            .filter(|condition| condition.kind == READY && !condition.status && !condition.failed)
         {
             pending.message.clone_from(&message);
         }
@@ -112,7 +114,7 @@ impl Kind for wire::Task {
             workload: task.id.workload.to_string(),
             slot: task.id.slot,
             image: text(state.template_of(task).map(|template| &template.container().image)),
-            pulling: awaited.map(|_| wire::ImageProgress::default()),
+            pulling: awaited_image.map(|_| wire::ImageProgress::default()),
             revision: task.revision,
             epoch: task.epoch.0,
             ip: task.ip.to_string(),

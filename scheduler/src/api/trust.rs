@@ -77,15 +77,16 @@ impl TrustService for Api {
             expires_ms: self.cluster.now_ms() + lifetime_ms,
             used_by: None,
         };
-        let shown = render_token(&id, &token);
+        let rendered = render_token(&id, &token);
 
         self.change_trust(
             TrustChange::CreateToken { id, token },
             WriteOptions::idempotent(validate_only),
         )
         .await?;
+        // A dry run's token isn't stored, so it is of no use to the client.
         let text = if validate_only { String::new() } else { text.text() };
-        Ok(Response::new(wire::CreateJoinTokenResponse { token: Some(shown), text }))
+        Ok(Response::new(wire::CreateJoinTokenResponse { token: Some(rendered), text }))
     }
 
     async fn list_join_tokens(
@@ -127,19 +128,21 @@ impl TrustService for Api {
         let node: NodeName = parse_field(&name, "name")?;
         let enrollment = self.read(|state| state.trust().nodes.get(&node).cloned()).await?;
         let unapproved = enrollment.as_ref().and_then(Enrollment::unapproved);
-        let text = unapproved.map(|claims| claims.text).unwrap_or_default();
-        if !expected.is_empty() && expected != text && enrollment.is_some() {
+        let current = unapproved.map(|claims| claims.text).unwrap_or_default();
+        // If the request says what the admin has reviewed, the node must still claim exactly that.
+        // The write below refuses a node that isn't enrolled.
+        if !expected.is_empty() && expected != current && enrollment.is_some() {
             return Err(refusal_status(TrustError::ClaimsChanged { node }.into()));
         }
 
-        let claims = enrollment.and_then(|one| one.claims).map(Box::new);
+        let claims = enrollment.and_then(|enrollment| enrollment.claims).map(Box::new);
         self.change_trust(
             TrustChange::Approve { node, claims },
             WriteOptions::idempotent(validate_only),
         )
         .await?;
 
-        Ok(Response::new(wire::ApproveNodeResponse { claims: text }))
+        Ok(Response::new(wire::ApproveNodeResponse { claims: current }))
     }
 
     async fn revoke_node(
@@ -185,11 +188,15 @@ impl TrustService for Api {
                 WriteOptions::idempotent(validate_only),
             )
             .await?;
+        // The state machine starts no rotation if the new key was sealed with another key than the
+        // one in use.
         if state.trust().rotation.is_none() {
             return Err(Reason::ClusterKey
                 .status("the schedulers don't all use the newest key yet; try again"));
         }
 
+        // The response has the new key's CA certificate, so wait until this scheduler's background
+        // loop has saved that key.
         let number = state.trust().key_number() + 1;
         let installed = async {
             while !validate_only && vault.key().number() < number {

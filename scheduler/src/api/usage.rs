@@ -22,20 +22,24 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 const MIGRATIONS_MAX: usize = 16;
 
 impl Api {
-    /// Omits the nodes that don't respond, and fails only if none does.
+    /// Returns the usage samples of a node or a task, oldest first. Omits the nodes that don't
+    /// respond, and fails only if none does.
     pub(super) async fn usage_history(
         &self,
         request: GetUsageHistoryRequest,
     ) -> Result<Vec<UsageSample>, Status> {
         let state = self.snapshot().await?;
+        // A task's history is spread over its node and those that it has migrated from. Samples
+        // from before its creation belong to an earlier task of the same name.
         let (nodes, since_ms) = match required(request.subject.as_ref(), "subject")? {
             Subject::Node(name) => (BTreeSet::from([parse_field(name, "node")?]), 0),
             Subject::Task(name) => {
                 self.check_object(&format!("task/{name}"))?;
                 let id: TaskId = parse_field(name, "task")?;
                 let task = state.require_task(&id).map_err(refusal_status)?;
-                let migrations = state.migrations().values().rev().filter(|one| one.task == id);
-                let sources = migrations.take(MIGRATIONS_MAX).map(|one| &one.source);
+                let migrations =
+                    state.migrations().values().rev().filter(|migration| migration.task == id);
+                let sources = migrations.take(MIGRATIONS_MAX).map(|migration| &migration.source);
                 (sources.chain(&task.node).cloned().collect(), task.created_ms)
             }
         };

@@ -161,11 +161,13 @@ impl UserService for Api {
 }
 
 impl AccessService for Api {
+    /// Tells a node whether the credential that a client has presented to it may read metrics.
     async fn check_metrics_access(
         &self,
         request: Request<UserCredential>,
     ) -> RpcResult<CheckMetricsAccessResponse> {
-        // An empty scheduler knows no user, which is no verdict.
+        // A scheduler without a cluster knows no users. It must fail as uninitialized, instead of
+        // rejecting a credential that may be valid.
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         let credential = match required(request.into_inner().credential, "credential")? {
             user_credential::Credential::Authorization(header) => Credential::of_header(&header),

@@ -105,7 +105,8 @@ impl Api {
         Ok(wire::ListVolumeBackupsResponse { items, next_page_token, other_namespaces })
     }
 
-    /// Serves `RestoreVolume`.
+    /// Serves `RestoreVolume`: creates volumes from a backup of the volume or task `name`. They get
+    /// the name `to`, or their original names if that is empty.
     pub(super) async fn restore_backup(
         &self,
         request: wire::RestoreVolumeRequest,
@@ -118,20 +119,25 @@ impl Api {
         let (source, volume) = parse_selection(&name, "name")?;
         let name = volume.map_or_else(|| source.to_string(), |id| id.to_string());
         let key = schedule_key(&schedule, source.namespace())?;
-        let (task, id) = if to.is_empty() { (source, None) } else { parse_selection(&to, "to")? };
-        let objects = [format!("volume/{name}"), key.clone(), format!("task/{task}")];
+        let (target_task, target_volume) =
+            if to.is_empty() { (source, None) } else { parse_selection(&to, "to")? };
+        let objects = [format!("volume/{name}"), key.clone(), format!("task/{target_task}")];
         self.authorize(&objects, options.detail()).await?;
 
+        // All attempts of one request have the same import number, so a retry finds the volumes
+        // that an earlier attempt has created.
         let request_id = self.scoped_request_id(&options);
-        let number = digest_of(&(&request_id, &name, &key, &backup, &to));
-        if let Some(items) = self.already_restored(&task, &request_id, number).await? {
+        let import_number = digest_of(&(&request_id, &name, &key, &backup, &to));
+        if let Some(items) = self.already_restored(&target_task, &request_id, import_number).await?
+        {
             let result = wire::RestoreVolumeResponse { items, ..Default::default() };
             return Ok(produce(|out| async move { out.send(result).await }));
         }
 
         let Reader { repository, snapshots, permit, .. } = self.read_repository(&key).await?;
         let snapshot = select(&name, &backup, &snapshots)?;
-        let import = Import::plan(&self.snapshot().await?, task, id, number)?;
+        let import =
+            Import::plan(&self.snapshot().await?, target_task, target_volume, import_number)?;
 
         let restore = Restore { repository, snapshot, import, options, _permit: permit };
         let api = self.clone();
@@ -161,6 +167,8 @@ impl Api {
         Ok(None)
     }
 
+    /// Opens the repository of the backup schedule `key`, and lists the backups of the schedule's
+    /// namespace. Fails instead of waiting if too many repositories are being read.
     async fn read_repository(&self, key: &str) -> Result<Reader, Status> {
         let state = self.snapshot().await?;
         let schedule = state.objects().get(key).map(|object| &object.definition);
@@ -177,9 +185,11 @@ impl Api {
             ))
         })?;
         let listed = timeout(LIST_TIMEOUT, repository.snapshots()).await;
-        let all = listed.map_err(|_| unreadable("it doesn't respond"))?.map_err(unreadable)?;
+        let all_snapshots =
+            listed.map_err(|_| unreadable("it doesn't respond"))?.map_err(unreadable)?;
 
-        let (snapshots, other_namespaces) = split_by_namespace(all, namespace::of(&secret.name));
+        let (snapshots, other_namespaces) =
+            split_by_namespace(all_snapshots, namespace::of(&secret.name));
         Ok(Reader { repository, snapshots, other_namespaces, permit })
     }
 

@@ -114,6 +114,9 @@ impl Api {
         stored.volumes.iter().map(parse_stored).collect()
     }
 
+    /// Records the volumes that a node has stored in the Raft log, and returns them. If the write
+    /// is refused for good, the node is told to discard them. After other errors they stay, for a
+    /// retry.
     async fn record_import(
         &self,
         import: &Import,

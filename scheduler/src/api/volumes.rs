@@ -138,7 +138,8 @@ impl VolumeService for Api {
 }
 
 impl Api {
-    /// Streams a snapshot of a volume, or of all volumes of a task.
+    /// Streams a snapshot of a volume, or of all volumes of a task. With `is_audited`, each
+    /// volume's export is recorded; scheduled backups go without.
     pub(crate) async fn export(
         &self,
         name: &str,

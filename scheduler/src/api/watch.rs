@@ -93,16 +93,21 @@ struct Watch<K: Kind, M> {
 }
 
 impl<K: Kind, M> Watch<K, M> {
+    /// Sends the initial objects, and then one batch of changes after another, until the client
+    /// disconnects or the watch fails.
     async fn run(mut self) -> Result<(), Status> {
         let raft = self.api.cluster.handle().clone();
         let mut applied = raft.subscribe_applied();
         let mut status = raft.subscribe_status();
-        // The leader may have been lost since the read barrier.
+        // The leader may have been lost since the read barrier, so the first wait must end at once
+        // and check that.
         status.mark_changed();
         self.start().await?;
 
         let mut recheck_at = Instant::now();
         loop {
+            // The ring holds the changes of the latest log entries. The watch fails if it has
+            // fallen behind the ring.
             let (state, changes) = raft.view_with_ring(|state, ring| {
                 ring.after(self.index).map(|changes| {
                     (state.clone(), changes.into_iter().cloned().collect::<Vec<_>>())
@@ -112,19 +117,21 @@ impl<K: Kind, M> Watch<K, M> {
             let index = state.applied();
             drop((state, changes));
 
+            // Volatile objects can change without a log entry, so they are rendered again
+            // periodically. Those rechecks take at most a tenth of the time.
             let is_recheck = Instant::now() >= recheck_at;
             if is_recheck {
                 ids.extend(self.volatile.iter().cloned());
             }
 
-            let busy = self.send(ids.into_iter().collect(), index).await?;
+            let render_time = self.send(ids.into_iter().collect(), index).await?;
             self.is_catching_up = false;
             if is_recheck {
-                recheck_at = Instant::now() + RECHECK_INTERVAL.max(10 * busy);
+                recheck_at = Instant::now() + RECHECK_INTERVAL.max(10 * render_time);
             }
 
             // Leave at least half of a CPU to others.
-            sleep(busy).await;
+            sleep(render_time).await;
             // Cancel safe: all arms only wait. The senders live as long as `raft`.
             tokio::select! {
                 _ = applied.changed() => {}
@@ -137,8 +144,8 @@ impl<K: Kind, M> Watch<K, M> {
         }
     }
 
-    /// Sends the existing objects. A resumed watch instead finds those that may have changed
-    /// unnoticed.
+    /// Sends all existing objects, and then `Synced`. A resumed watch sends nothing here. It only
+    /// notes which objects the client may have, and which may have changed without a log entry.
     async fn start(&mut self) -> Result<(), Status> {
         let (state, since_ms) = self
             .api
@@ -148,6 +155,7 @@ impl<K: Kind, M> Watch<K, M> {
 
         if self.is_catching_up {
             for (id, record) in self.selection.records(&state, None) {
+                // The hash of the client's copy is unknown, which zero stands for.
                 self.sent.insert(id.clone(), 0);
                 self.volatile.extend(K::is_volatile(&state, record, since_ms).then(|| id.clone()));
             }
@@ -157,42 +165,49 @@ impl<K: Kind, M> Watch<K, M> {
         let ids = self.selection.records(&state, None).map(|(id, _)| id.clone()).collect();
         let index = state.applied();
         drop(state);
+        // These responses carry index zero, so a client that is interrupted before `Synced` starts
+        // over.
         self.send(ids, 0).await?;
         self.index = index;
 
         self.out.send((self.message)(WatchEventType::Synced, None, index)).await
     }
 
-    /// Sends those objects that the client lacks, the last one with `index`. Returns how long
-    /// rendering took.
+    /// Sends those of the objects `ids` that have changed for the client, and advances the watch to
+    /// `index`. Returns how long rendering took.
     async fn send(&mut self, ids: Vec<K::Id>, index: u64) -> Result<Duration, Status> {
-        let mut held = None;
-        let mut busy = Duration::ZERO;
-        let mut rest = ids.iter();
-        while rest.len() > 0 {
+        // Only the batch's last response may carry `index`. Each update is therefore held back
+        // until another one shows that it isn't the last.
+        let mut held_back = None;
+        let mut render_time = Duration::ZERO;
+        let mut remaining_ids = ids.iter();
+        while remaining_ids.len() > 0 {
             let turn = self.api.turn().await;
             let started = Instant::now();
-            let updates = self.updates(&self.api.stale_snapshot(), rest.by_ref().take(CHUNK_LEN));
-            busy += started.elapsed();
+            let updates =
+                self.updates(&self.api.stale_snapshot(), remaining_ids.by_ref().take(CHUNK_LEN));
+            render_time += started.elapsed();
             drop(turn);
 
             for update in updates {
-                if let Some((event, object)) = held.replace(update) {
+                if let Some((event, object)) = held_back.replace(update) {
                     self.out.send((self.message)(event, Some(object), self.index)).await?;
                 }
             }
         }
 
         self.index = index;
-        if let Some((event, object)) = held {
+        if let Some((event, object)) = held_back {
             self.out.send((self.message)(event, Some(object), index)).await?;
         }
 
-        Ok(busy)
+        Ok(render_time)
     }
 
     /// Returns the objects that differ from what the client has, and marks them as sent. An object
     /// that isn't selected counts as deleted.
+    ///
+    /// Stops after `CHUNK_BYTES`, and leaves the rest of `ids` unconsumed.
     fn updates<'a>(
         &mut self,
         state: &State,
@@ -206,6 +221,7 @@ impl<K: Kind, M> Watch<K, M> {
         {
             let record =
                 K::table(state).get(id).filter(|record| self.selection.selects(state, id, record));
+            // These objects never change, so nothing is remembered about them.
             if K::IS_APPEND_ONLY {
                 updates.extend(record.map(|record| (WatchEventType::Put, view.render(id, record))));
                 continue;
@@ -213,6 +229,7 @@ impl<K: Kind, M> Watch<K, M> {
 
             self.volatile.remove(id);
             let Some(record) = record else {
+                // The client of a resumed watch may have an object that this watch has never sent.
                 if self.sent.remove(id).is_some()
                     || (self.is_catching_up && self.selection.admits_name(state, id))
                 {

@@ -111,11 +111,13 @@ impl WorkloadService for Api {
         let options = WriteOptions { request_id, validate_only };
         self.authorize(&[format!("workload/{id}")], options.detail()).await?;
 
+        // The restart creates a revision that is pinned to the current images, so those with the
+        // pull policy `Always` are pulled first.
         let containers =
             &state.require_workload(&id).map_err(refusal_status)?.spec.template.containers;
         for container in containers
             .iter()
-            .filter(|one| one.image_pull_policy == PullPolicy::Always && !validate_only)
+            .filter(|container| container.image_pull_policy == PullPolicy::Always && !validate_only)
         {
             self.ensure_image(id.namespace(), container, None).await?;
         }

@@ -41,9 +41,10 @@ impl Api {
         precondition: Option<Precondition>,
     ) -> Result<Written, Status> {
         let request_id = self.scoped_request_id(&options);
-        let is_retry = before.has_applied(&request_id) && !options.validate_only;
-        if is_retry {
-            // This scheduler answers a retry alone, so the log checks no precondition.
+        let is_already_applied = before.has_applied(&request_id) && !options.validate_only;
+        if is_already_applied {
+            // The rehearsal below returns the first attempt's reply, and nothing is proposed. The
+            // log thus checks no precondition, so the caller's access is confirmed here.
             self.confirm_caller().await?;
         }
 
@@ -55,15 +56,16 @@ impl Api {
         let now_ms = self.cluster.handle().now_ms(before);
         let command = Command {
             now_ms,
-            request_id: is_retry.then(|| request_id.clone()),
+            request_id: is_already_applied.then(|| request_id.clone()),
             op,
             by: self.user(),
             precondition: None,
         };
         let (command, rehearsed) = self.rehearse(before, command, bytes).await?;
-        if options.validate_only || is_retry || rehearsed.is_err() {
+        if options.validate_only || is_already_applied || rehearsed.is_err() {
             return Ok(rehearsed);
         }
+        // Don't keep the rehearsal's copy of the state while waiting for Raft.
         drop(rehearsed);
 
         self.charge(WRITE_COST + cost_of_bytes(bytes, MIB_COST)).await;

@@ -41,13 +41,14 @@ pub async fn report(cluster: Cluster, reporter: HealthReporter) {
     let mut applied = cluster.handle().subscribe_applied();
     let mut reported = None;
     loop {
-        let now = if problem(&cluster).is_none() {
+        let current = if problem(&cluster).is_none() {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
         };
-        if reported.replace(now) != Some(now) {
-            reporter.set_service_status("", now).await;
+        if reported.replace(current) != Some(current) {
+            // The empty name stands for the whole server.
+            reporter.set_service_status("", current).await;
         }
 
         // Cancel safe: all arms only wait. The senders live as long as `cluster`.

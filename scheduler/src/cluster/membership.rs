@@ -37,23 +37,26 @@ pub struct Removed;
 pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
     let own = cluster.local_status();
     let members = cluster.peers().members();
-    let logged = members.current().get(&own.id).map(|member| member.address);
-    if let Some(former) = logged.filter(|logged| *logged != cluster.address()) {
-        let channel =
-            cluster.peers().connect(former, ExpectedPeer::Exactly(Peer::Scheduler(own.id)))?;
+    // If the log has another address for this scheduler, it has either moved or been copied. It is
+    // a copy if another process, which has a different nonce, still answers there.
+    let recorded_address = members.current().get(&own.id).map(|member| member.address);
+    if let Some(former_address) = recorded_address.filter(|address| *address != cluster.address()) {
+        let channel = cluster
+            .peers()
+            .connect(former_address, ExpectedPeer::Exactly(Peer::Scheduler(own.id)))?;
         if let Ok(other) = cluster.fetch_status(channel).await
             && other.cluster_id == own.cluster_id
             && other.nonce != own.nonce
         {
             let reason = format!(
-                "scheduler {} already runs at {former}, and its copy could vote twice",
+                "scheduler {} already runs at {former_address}, and its copy could vote twice",
                 own.id
             );
             return Err(quarantine(data_dir, reason).into());
         }
     }
 
-    if logged.is_none() && !own.cluster_id.is_empty() {
+    if recorded_address.is_none() && !own.cluster_id.is_empty() {
         let ids: Vec<_> = members.current().keys().collect();
         tracing::warn!(
             "the data lists schedulers {ids:?}, but the configured ID is {}; see docs/recovery.md",
@@ -116,6 +119,7 @@ pub async fn announce(cluster: &Cluster) -> Removed {
     let address = cluster.address();
     loop {
         let members = cluster.peers().members();
+        // Asking a member for its status also tells it this scheduler's address.
         let channels = members.current().keys().filter_map(|other| cluster.channel(*other));
         let responses = join_all(channels.map(|channel| cluster.fetch_status(channel))).await;
         let mut refusals = responses.iter().filter_map(|response| response.as_ref().err());

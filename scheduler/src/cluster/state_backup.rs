@@ -77,7 +77,8 @@ pub async fn run(cluster: Cluster, settings: StateBackup, data_dir: PathBuf) {
     }
 }
 
-/// Writes a backup if one is due, and copies the newest unless it is `copied`.
+/// Writes a backup if one is due, and runs `copy_command` on the newest backup. `copied` remembers
+/// the last file that was copied, so that each is copied once.
 async fn back_up(
     cluster: &Cluster,
     settings: &StateBackup,
@@ -113,6 +114,8 @@ async fn copy(script: &str, backup: &Path, data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Writes a backup unless there is one younger than `interval`, and then deletes all but the newest
+/// `keep`.
 fn write_if_due(
     cluster: &Cluster,
     StateBackup { dir, interval, keep, .. }: &StateBackup,
@@ -138,6 +141,8 @@ fn write_if_due(
     replace_file_durably(&path, &create(cluster)?)
         .with_context(|| format!("failed to write {}", path.display()))?;
     tracing::info!(path = %path.display(), "backed up the cluster's state");
+    // `files` has the earlier backups, oldest first. The new one counts as one of the `keep`, even
+    // if it has overwritten one of the same name.
     files.retain(|(_, other)| *other != path);
 
     for (_, old) in files.iter().rev().skip(keep - 1) {

@@ -59,24 +59,26 @@ impl Renewer {
         Renewer { subject, key, issuer: String::new(), sent: None }
     }
 
-    /// Returns what the daemon must be sent now, if anything.
+    /// Returns what the daemon must be sent now, if anything: the CAs to trust, the revoked keys,
+    /// and a new certificate if one is due. Otherwise the certificate is empty.
     ///
     /// # Errors
     /// `INTERNAL` if a certificate is due and can't be issued. The next call tries again.
     pub fn next(&mut self, cluster: &Cluster) -> Result<Option<Renewal>, Status> {
         let key = cluster.vault().key();
         let time_ms = cluster.now_ms();
-        let (oldest, revoked) = cluster
+        let (oldest_ca, revoked) = cluster
             .handle()
             .view(|state| (oldest_trusted(state, key.number()), state.trust().revoked.clone()));
         let lifetime_ms =
             u64::try_from(cluster.certificate_lifetime().as_millis()).unwrap_or(u64::MAX);
 
-        // A certificate's expiry is rounded up to a second.
+        // A certificate is renewed after a third of its lifetime, or if it is valid for longer than
+        // a new one would be. The extra 1000 ms allow for its expiry being rounded up to a second.
         let is_fresh = (lifetime_ms / 3 * 2..=lifetime_ms + 1000)
             .contains(&self.subject.expires_ms.saturating_sub(time_ms));
         let is_due = !is_fresh || self.issuer != key.issuer_name();
-        let trusted = Some((oldest, key.number(), revoked.clone()));
+        let trusted = Some((oldest_ca, key.number(), revoked.clone()));
         if !is_due && self.sent == trusted {
             return Ok(None);
         }
@@ -94,7 +96,7 @@ impl Renewer {
 
         self.sent = trusted;
         let revoked_keys = revoked.keys().cloned().collect();
-        Ok(Some(Renewal { certificate, roots: key.roots_since(oldest), revoked_keys, time_ms }))
+        Ok(Some(Renewal { certificate, roots: key.roots_since(oldest_ca), revoked_keys, time_ms }))
     }
 }
 
@@ -201,13 +203,16 @@ pub async fn finish_rotations(cluster: Cluster) {
     }
 }
 
+/// Takes the leader's next step of a key rotation: finishes the rotation once every scheduler has
+/// the new key and nothing blocks it, and afterwards encrypts the secrets with that key.
 async fn advance_rotation(cluster: &Cluster) -> anyhow::Result<()> {
     let state = cluster.handle().view(State::clone);
     let number = cluster.vault().key().number();
-    // Also after a restore of a backup that is older than the key.
+    // This scheduler's key is newer than the state's during a rotation, and also after a restore of
+    // a backup that is older than the key.
     if number > state.trust().key_number() {
         let statuses = cluster.statuses().await;
-        let all_have_it = statuses.iter().all(|one| one.key_number == number);
+        let all_have_it = statuses.iter().all(|status| status.key_number == number);
         if all_have_it && rotation_blocker(&state, &statuses, cluster.now_ms()).is_none() {
             cluster
                 .propose_as_leader(Op::ChangeTrust(TrustChange::FinishRotation { number }))

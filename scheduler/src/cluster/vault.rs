@@ -92,6 +92,7 @@ impl Vault {
             let path = format!("{id}/{key}");
             let sealed = match secret.and_then(|secret| secret.values.get(key)) {
                 Some(old) if keys.open(&path, old).is_ok_and(|plain| plain == *value) => {
+                    // The state machine sets `changed_ms` when it applies the write.
                     SealedValue { changed_ms: 0, ..old.clone() }
                 }
                 _ => keys.seal(state.trust().key_number(), &path, value)?,
@@ -188,10 +189,12 @@ impl Keys {
         Ok(Arc::new(Keys { cluster: key.into(), derived }))
     }
 
+    /// Encrypts one value with the key `key_number`. The ciphertext starts with the nonce. The
+    /// nonce and the fingerprint are both prefixes of the HMAC of path and value.
     fn seal(&self, key_number: u32, path: &str, value: &[u8]) -> Result<SealedValue, VaultError> {
-        let (cipher, nonces) =
+        let (cipher, nonce_key) =
             self.derived.get(&key_number).ok_or_else(|| VaultError(path.into()))?;
-        let hash = hmac::sign(nonces, &[path.as_bytes(), b"\0", value].concat());
+        let hash = hmac::sign(nonce_key, &[path.as_bytes(), b"\0", value].concat());
         let nonce = prefix(&hash);
         let mut bytes = value.to_vec();
 

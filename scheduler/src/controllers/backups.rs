@@ -117,6 +117,10 @@ impl Backups {
         }
     }
 
+    /// Takes one backup unless the repository already has it, and then deletes the expired ones.
+    ///
+    /// `result` is updated as soon as the backup is stored, so it is valid even if the deletion
+    /// fails. `read_bytes` shows the progress meanwhile.
     async fn back_up(
         &self,
         backup: &Backup,
@@ -137,6 +141,7 @@ impl Backups {
             .await
             .context("the repository doesn't respond")?
         {
+            // The schedule asks for the repository to be created, so explain why it wasn't.
             Err(error @ BackupError::NoRepository { .. }) if spec.create_repository => {
                 bail!(
                     "{error}; it has had backups, so it isn't created again unless you delete and \
@@ -154,9 +159,10 @@ impl Backups {
         if let Some(taken_ms) = existing {
             result.success_ms = taken_ms;
         } else {
-            let limit =
+            let save_timeout =
                 IDLE_TIMEOUT + Duration::from_secs(backup.size_bytes / BYTES_PER_SECOND_MIN);
-            let saved = timeout(limit, self.save(&repository, &group, backup, read_bytes)).await;
+            let saved =
+                timeout(save_timeout, self.save(&repository, &group, backup, read_bytes)).await;
             saved.context("the node or the repository is too slow")??;
             result.size_bytes = read_bytes.load(Ordering::Relaxed);
             result.success_ms = now_ms;
@@ -166,10 +172,10 @@ impl Backups {
         result.stored_run_ms = backup.run_ms.unwrap_or(result.stored_run_ms);
 
         let keep = RetentionPolicy { last: backup.keep_last(), within: spec.keep_within };
-        let forgotten = async {
+        let delete_expired = async {
             anyhow::Ok(timeout(PRUNE_TIMEOUT, repository.forget_expired(&group, keep)).await??)
         };
-        forgotten.await.context("the backup is stored, but expired ones could not be deleted")
+        delete_expired.await.context("the backup is stored, but expired ones could not be deleted")
     }
 
     /// Stores a backup, and counts its size in `read_bytes`.
@@ -184,6 +190,8 @@ impl Backups {
         if let Err(error) = self.export(backup, &mut upload, read_bytes).await {
             return Err(upload.abort(format!("{error:#}")).await.into());
         }
+        // Volumes are exported by name, and may have been replaced meanwhile. The commit compares
+        // them with those in an up-to-date state.
         self.cluster.local_read_index().await?;
 
         let current: Volumes = self
@@ -195,6 +203,8 @@ impl Backups {
         Ok(unless_idle(upload.commit(&current)).await??)
     }
 
+    /// Streams a snapshot of the task's volumes from their node to restic, and counts its size in
+    /// `read_bytes`.
     async fn export(
         &self,
         backup: &Backup,
@@ -214,7 +224,8 @@ impl Backups {
             size_bytes += data.len() as u64;
             read_bytes.store(size_bytes, Ordering::Relaxed);
 
-            // The factor allows for the stream's framing.
+            // A node must not be able to fill the repository. The factor of two allows for the
+            // stream's framing.
             ensure!(
                 size_bytes / 2 <= backup.size_bytes,
                 "the node sent more data than the volumes hold"

@@ -60,61 +60,74 @@ impl IngressController {
         self.cluster.while_leading(|| self.lead()).await;
     }
 
+    /// Keeps Caddy's configuration and the hosts' status up to date. Both are updated as soon as
+    /// their inputs change. The status is also refreshed at growing intervals, and so is a
+    /// configuration that Caddy couldn't validate yet.
     async fn lead(&self) {
-        let mut inputs = 0;
-        let mut changed = Instant::now();
-        let mut due = Instant::now();
+        let mut last_inputs = 0;
+        let mut changed_at = Instant::now();
+        let mut due_at = Instant::now();
         let mut errors = Errors::new();
         let mut is_configured = false;
         let mut verdicts = Verdicts::new();
-        let mut applied = 0;
+        let mut last_applied = 0;
 
         loop {
             sleep(CHECK_INTERVAL).await;
             let state = self.cluster.handle().view(State::clone);
-            if std::mem::replace(&mut applied, state.applied()) == state.applied()
-                && Instant::now() < due
+            // The inputs can change only with a new log entry.
+            if std::mem::replace(&mut last_applied, state.applied()) == state.applied()
+                && Instant::now() < due_at
             {
                 continue;
             }
 
-            let Some(now) = inputs_of(&state) else { continue };
-            // The next Caddy may be another version.
+            // There is nothing to do without an ingress, or while the cluster is on hold.
+            let Some(inputs) = inputs_of(&state) else { continue };
+            // Forget Caddy's refusals while it has no task, because the next Caddy may be another
+            // version.
             verdicts.retain(|_, _| dray_scheduler_core::ingress::task(&state).is_some());
-            if std::mem::replace(&mut inputs, now) != now {
-                changed = Instant::now();
-                due = Instant::now();
+            if std::mem::replace(&mut last_inputs, inputs) != inputs {
+                changed_at = Instant::now();
+                due_at = Instant::now();
                 is_configured = false;
             }
 
-            if Instant::now() < due {
+            if Instant::now() < due_at {
                 continue;
             }
 
-            let synced = async {
+            let sync = async {
                 if !is_configured {
                     (errors, is_configured) = self.configure(&state, &mut verdicts).await?;
                 }
                 self.observe(&errors).await
             };
-            if let Err(error) = synced.await {
+            if let Err(error) = sync.await {
                 tracing::info!("failed to update the ingress: {error:#}");
             }
 
-            // A certificate is most likely to arrive soon after a change.
-            due = Instant::now() + (changed.elapsed() / 4).min(REFRESH_INTERVAL);
+            // A certificate is most likely to arrive soon after a change, so the interval grows
+            // with the time since.
+            due_at = Instant::now() + (changed_at.elapsed() / 4).min(REFRESH_INTERVAL);
         }
     }
 
-    /// Stores the current version of each section that is valid. Also returns whether Caddy has
-    /// seen all of them.
+    /// Renders the Caddyfile's sections (the global options, and one per host), and stores each
+    /// changed one that Caddy accepts. `verdicts` remembers Caddy's refusals between calls.
+    ///
+    /// Returns why sections were refused, and whether Caddy was available to validate all of them.
     async fn configure(&self, state: &State, verdicts: &mut Verdicts) -> Result<(Errors, bool)> {
         let old = self.stored(state)?;
         let mut caddy = Caddy::find(state, &self.agents);
-        let (mut new, mut errors, mut known) =
+        // `verdicts` is refilled below, so it forgets the texts that no section has anymore.
+        let (mut new, mut errors, mut earlier_refusals) =
             (Routes::default(), Errors::new(), std::mem::take(verdicts));
-        let own = self.open(state, &config_id())?.remove(ingress::OPTIONS_KEY).unwrap_or_default();
-        let options = caddyfile::options(&String::from_utf8_lossy(&own));
+        let user_options =
+            self.open(state, &config_id())?.remove(ingress::OPTIONS_KEY).unwrap_or_default();
+        let options = caddyfile::options(&String::from_utf8_lossy(&user_options));
+        // Start with the default options and each section's stored version, which remain if the
+        // current version is refused.
         new.file.0.insert(caddyfile::OPTIONS.into(), caddyfile::options(""));
 
         let sites = Site::all(state).map(|site| (site.section(), self.render(state, &site)));
@@ -126,11 +139,14 @@ impl IngressController {
             new.keep(state, &old, name);
         }
 
+        // Replace one section at a time, if it has changed, is within the limits, and is valid.
         for (name, rendered) in sections {
-            let admitted = rendered.and_then(|(text, pem)| {
-                Ok(new.with(&name, &text, pem.as_ref())?.map(|next| (next, text, pem)))
+            let fitted = rendered.and_then(|(text, pem)| {
+                Ok(new
+                    .with(&name, &text, pem.as_ref())?
+                    .map(|with_section| (with_section, text, pem)))
             });
-            let (next, text, pem) = match admitted {
+            let (with_section, text, pem) = match fitted {
                 Ok(Some(changed)) => changed,
                 Ok(None) => continue,
                 Err(error) => {
@@ -139,14 +155,16 @@ impl IngressController {
                 }
             };
 
-            let verdict = match (known.remove(&digest_of(&text)), &caddy) {
+            // `Ok(None)` accepts the section, `Ok(Some(_))` refuses it, and an error means that
+            // Caddy couldn't be asked. The remaining sections then wait for the next call.
+            let verdict = match (earlier_refusals.remove(&digest_of(&text)), &caddy) {
                 (Some(refusal), _) => Ok(Some(refusal)),
                 (None, Some(caddy)) => validate(caddy, &text, pem.as_ref()).await,
                 (None, None) => continue,
             };
 
             match verdict {
-                Ok(None) => new = next,
+                Ok(None) => new = with_section,
                 Ok(Some(refusal)) => {
                     verdicts.insert(digest_of(&text), refusal.clone());
                     errors.insert(name, refusal);
@@ -182,7 +200,8 @@ impl IngressController {
             names.join(", ")
         );
 
-        // The certificate would keep other namespaces from obtaining their own.
+        // A certificate for names outside the namespace's domains would keep other namespaces from
+        // obtaining their own.
         if let Some(NamespaceSpec { policy, .. }) = state.namespace_spec(site.namespace)
             && policy.allows_host(site.host)
             && let Some(foreign) =
@@ -200,9 +219,11 @@ impl IngressController {
     }
 
     /// Records the status of each host whose section Caddy has loaded or refused.
+    ///
+    /// The status is stored with the ingress's namespace. `errors` has the refused sections.
     async fn observe(&self, errors: &Errors) -> Result<()> {
         let state = &self.cluster.handle().view(State::clone);
-        let (Some(caddy), Some(record)) =
+        let (Some(caddy), Some(ingress_namespace)) =
             (Caddy::find(state, &self.agents), state.namespace(ingress::NAMESPACE))
         else {
             return Ok(());
@@ -211,37 +232,48 @@ impl IngressController {
         let stored = self.stored(state)?;
         let sites = Site::all(state).collect::<Vec<_>>();
         let hosts = sites.iter().filter(|site| site.tls() != TlsMode::None).map(|site| site.host);
-        let Some(mut served) = caddy.inspect(&stored.file.status_path(), hosts).await? else {
+        // Nothing is recorded until Caddy has loaded the stored Caddyfile.
+        let Some(mut served_certificates) =
+            caddy.inspect(&stored.file.status_path(), hosts).await?
+        else {
             return Ok(());
         };
 
         let orders = certificates::orders(&caddy.log().await?);
-        let mut entries: BTreeMap<_, _> =
-            record.status.keys().map(|host| (host.clone(), None)).collect();
+        // `None` removes a host's status. Every recorded host starts out that way, and the loop
+        // takes out those that still exist.
+        let mut status_changes: BTreeMap<_, _> =
+            ingress_namespace.status.keys().map(|host| (host.clone(), None)).collect();
         let mut warning = None;
         for site in &sites {
             let old = site.status().cloned().unwrap_or_default();
-            let certificate = served.remove(site.host);
+            let certificate = served_certificates.remove(site.host);
             let error = errors.get(&site.section()).cloned();
             let error =
                 error.or_else(|| errors.get(caddyfile::OPTIONS).map(|_| INVALID_OPTIONS.into()));
-            let is_current = error.is_some()
+            let is_loaded_or_refused = error.is_some()
                 || self
                     .render(state, site)
                     .is_ok_and(|(text, _)| stored.file.0.get(&site.section()) == Some(&text));
 
-            // The log has only the latest lines.
-            let remembered =
+            // Caddy's log has only the latest lines. If they have no order for the host, its
+            // previous error stands as long as its certificate is the same.
+            let previous_error =
                 old.certificate_error.clone().filter(|_| certificate == old.certificate);
-            let is_ordered = site.tls_secret().is_none() && site.tls() != TlsMode::None;
-            let certificate_error =
-                orders.get(site.host).cloned().unwrap_or(remembered).filter(|_| is_ordered);
+            let caddy_orders_certificate =
+                site.tls_secret().is_none() && site.tls() != TlsMode::None;
+            let certificate_error = orders
+                .get(site.host)
+                .cloned()
+                .unwrap_or(previous_error)
+                .filter(|_| caddy_orders_certificate);
             let new = HostStatus { inputs: site.inputs(), error, certificate, certificate_error };
-            entries.remove(site.host);
+            status_changes.remove(site.host);
 
-            if is_current && new != old {
+            if is_loaded_or_refused && new != old {
                 let problem =
                     |status: &HostStatus| status.error.clone().or(status.certificate_error.clone());
+                // One event per update reports a host that has a problem now and had none before.
                 warning = problem(&new)
                     .filter(|_| problem(&old).is_none())
                     .map(|why| match errors.get(caddyfile::OPTIONS) {
@@ -249,19 +281,19 @@ impl IngressController {
                         None => format!("{}: {why}", site.host),
                     })
                     .or(warning);
-                entries.insert(site.host.into(), Some(StatusEntry::Host(new)));
+                status_changes.insert(site.host.into(), Some(StatusEntry::Host(new)));
             }
         }
 
-        if entries.is_empty() {
+        if status_changes.is_empty() {
             return Ok(());
         }
 
         let event = warning.map(|message| (EventLevel::Warning, "IngressFailed".into(), message));
         let update = StatusUpdate {
-            key: record.definition.key(),
-            created_ms: record.created_ms,
-            entries,
+            key: ingress_namespace.definition.key(),
+            created_ms: ingress_namespace.created_ms,
+            entries: status_changes,
             event,
         };
         Ok(self.cluster.propose_as_leader(Op::RecordStatus(update.into())).await.map(drop)?)

@@ -99,35 +99,41 @@ impl Leader {
         }
     }
 
+    /// Plans and proposes commands, one pass after another, for as long as this scheduler leads in
+    /// `term`.
     #[tracing::instrument(name = "leader", skip(self, raft_status))]
     async fn lead(&self, term: u64, raft_status: &mut watch::Receiver<RaftStatus>) {
         let mut prepulls = Prepulls::new(self.pull.clone());
         let mut applied = self.cluster.handle().subscribe_applied();
-        let elected = Instant::now();
-        let mut next_check = Instant::now();
+        let elected_at = Instant::now();
+        let mut next_liveness_check = Instant::now();
         let mut planning = PlannerConfig { steps_max: PLAN_STEPS_MAX, ..self.planning.clone() };
         let mut balancer = self.cluster.with_metrics(|_, _, now_ms| Balancer::new(now_ms));
-        let mut next_round = elected + BALANCE_INTERVAL;
+        let mut next_balancing = elected_at + BALANCE_INTERVAL;
 
         while self.is_leading(term, raft_status) {
+            // Mark the state as seen before planning, so that any later entry ends the wait below.
             applied.borrow_and_update();
             let started = Instant::now();
             let mut steps = Vec::new();
-            let pause = if elected.elapsed() < POST_ELECTION_PERIOD {
+            let check_interval = if elected_at.elapsed() < POST_ELECTION_PERIOD {
                 POST_ELECTION_CHECK_INTERVAL
             } else {
                 CHECK_INTERVAL
             };
 
-            if next_check <= started {
+            if next_liveness_check <= started {
                 let liveness =
                     self.cluster.handle().view(|state| self.sessions.check_liveness(state));
                 planning.silent = liveness.silent;
                 planning.transfers = self.transfers.subscribe().borrow().clone();
                 steps.extend(liveness.verdicts.into_iter().map(liveness_step));
-                next_check = started + pause;
+                next_liveness_check = started + check_interval;
             }
 
+            // Plan the reconciliation. `prepulls` holds back a cron job's run until its images are
+            // pulled, and `admissions_after` lets newly requested migrations start in the same log
+            // entry.
             let state = self.cluster.handle().view(State::clone);
             steps.extend(
                 self.plan(&state, &planning)
@@ -141,25 +147,26 @@ impl Leader {
 
             // Balancing needs an up-to-date state, so a round runs only when no other steps are
             // pending, or when it is overdue.
-            let due = if steps.is_empty() { next_round } else { next_round + BALANCE_INTERVAL };
-            if due <= started {
+            let balancing_due =
+                if steps.is_empty() { next_balancing } else { next_balancing + BALANCE_INTERVAL };
+            if balancing_due <= started {
                 let round_started = Instant::now();
                 steps.extend(self.balance(&mut balancer, &mut planning));
                 let idle = round_started.elapsed() * BALANCE_IDLE_FACTOR;
-                next_round = started + idle.clamp(BALANCE_INTERVAL, 5 * BALANCE_INTERVAL);
+                next_balancing = started + idle.clamp(BALANCE_INTERVAL, 5 * BALANCE_INTERVAL);
             }
 
-            let took = started.elapsed();
+            let planning_time = started.elapsed();
             self.attach_log_tails(&mut steps).await;
             if self.propose(steps).await {
                 // Planning leaves at least half of a CPU to others.
-                sleep(took).await;
+                sleep(planning_time).await;
                 continue;
             }
 
             // Both arms are cancel safe: they only signal a change.
             tokio::select! {
-                _ = timeout(pause, applied.changed()) => sleep(took).await,
+                _ = timeout(check_interval, applied.changed()) => sleep(planning_time).await,
                 _ = raft_status.changed() => {}
             }
         }
@@ -203,6 +210,7 @@ impl Leader {
     /// Attaches the failed task's last log lines to each planned command that fails a rolling
     /// update or job run, because the task and its log are about to be replaced.
     async fn attach_log_tails(&self, steps: &mut [PlanStep]) {
+        // All fetches share one deadline, because the planned commands wait for them.
         let deadline = Instant::now() + LOG_TAIL_TIMEOUT;
         for step in steps {
             let (Op::FailUpdate { failure, .. } | Op::FinishRun { failure: Some(failure), .. }) =
@@ -211,12 +219,12 @@ impl Leader {
                 continue;
             };
 
-            let node = self.cluster.handle().view(|state| {
+            let location = self.cluster.handle().view(|state| {
                 let task = state.task(&failure.task)?;
                 let node = state.node_of(task)?;
                 Some((node.name.clone(), node.info.peer_address, failed_container(task)))
             });
-            let Some((node, address, container)) = node else { continue };
+            let Some((node, address, container)) = location else { continue };
 
             let reading = fetch_log_tail(&self.agents, &node, address, (&failure.task, container));
             match timeout_at(deadline.into(), reading).await {
@@ -310,14 +318,15 @@ async fn fetch_log_tail(
         }
 
         if !tail.trim().is_empty() {
-            let from = tail
+            // Keep the last `LOG_TAIL_CHARS` characters.
+            let start = tail
                 .char_indices()
                 .rev()
                 .map(|(at, _)| at)
                 .take(LOG_TAIL_CHARS)
                 .last()
                 .unwrap_or_default();
-            return Ok(tail.split_off(from).trim_end().to_owned());
+            return Ok(tail.split_off(start).trim_end().to_owned());
         }
     }
 

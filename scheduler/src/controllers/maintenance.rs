@@ -39,10 +39,13 @@ impl MaintenanceController {
         self.cluster.while_leading(|| self.lead()).await;
     }
 
+    /// Advances the running maintenance, if there is one: observes the cluster, asks the node's
+    /// agent what the current step needs to know, and carries out the decision.
     async fn lead(&self) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            // A deposed leader must not reboot a machine for a step that has been canceled since.
+            // Confirm the leadership with a quorum first. A deposed leader must not reboot a
+            // machine for a step that has been canceled since.
             if self.cluster.handle().view(|state| running_maintenance(state).is_none())
                 || self.cluster.local_read_index().await.is_err()
             {
@@ -54,17 +57,18 @@ impl MaintenanceController {
                 continue;
             };
 
-            let mut seen =
+            let mut observation =
                 self.api.observe_for_maintenance(running.step == MaintenanceStep::Waiting).await;
-            if let Some(question) = question(&state, running, &seen) {
-                seen.answer = self.ask(&state, running, question).await;
-                if let Some(AgentAnswer::Busy(text) | AgentAnswer::Failed(text)) = &mut seen.answer
+            if let Some(question) = question(&state, running, &observation) {
+                observation.answer = self.ask(&state, running, question).await;
+                if let Some(AgentAnswer::Busy(text) | AgentAnswer::Failed(text)) =
+                    &mut observation.answer
                 {
                     dray_model::event::shorten(text, MESSAGE_BYTES_MAX);
                 }
             }
 
-            match decide(&state, running, &seen, self.cluster.now_ms()) {
+            match decide(&state, running, &observation, self.cluster.now_ms()) {
                 // If the maintenance has changed meanwhile, the proposal is refused.
                 Some(MaintenanceAction::Propose(change)) => {
                     drop(self.cluster.propose_as_leader(Op::Maintain(change)).await)
@@ -90,6 +94,9 @@ impl MaintenanceController {
         }
     }
 
+    /// Finds out whether external traffic still depends on a drained node: a floating IP that its
+    /// new node hasn't acquired yet, or open connections. Returns `None` if the node's agent
+    /// doesn't answer.
     async fn check_connections(
         &self,
         state: &State,
@@ -106,6 +113,7 @@ impl MaintenanceController {
             return Some(AgentAnswer::Done);
         }
 
+        // The message names only the first few tasks.
         let tasks: Vec<&str> =
             connections.items.iter().take(5).map(|item| item.task.as_str()).collect();
         Some(AgentAnswer::Busy(format!(
@@ -115,6 +123,8 @@ impl MaintenanceController {
         )))
     }
 
+    /// Has a node's agent run a command, and returns how far it is, or `None` if the agent doesn't
+    /// answer. The agent runs each attempt's command once, so repeating the call polls it.
     async fn run_command(
         &self,
         running: &Maintenance,

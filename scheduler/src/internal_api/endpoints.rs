@@ -151,23 +151,24 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         self.sync(first.allow_stale).await?;
 
-        // A stale catalog would remove DNS names, service IPs and firewall rules from running
-        // tasks.
-        let contains = self
+        // Refuse a node that has seen more of the log than this scheduler. A stale catalog would
+        // remove DNS names, service IPs and firewall rules from running tasks.
+        let log_check = self
             .cluster
             .handle()
             .view(|state| state.identity().check_contains(first.seen.as_ref()));
-        contains.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
+        log_check.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
 
-        // A node whose own assignment is in the log may still know newer locations of other nodes'
-        // tasks.
+        // On hold, the log may have lost entries. Even a node that passed the check above may then
+        // know newer locations of other nodes' tasks.
         if self.cluster.handle().view(|state| state.identity().is_on_hold()) {
             return Err(refusal_status(Refusal::ClusterOnHold));
         }
 
+        // The stream ends once this scheduler has been without a leader for too long.
         let leaderless_timeout =
             if first.allow_stale { LEADERLESS_STALE_TIMEOUT } else { STALENESS_MAX };
-        let too_old = self.cluster.clone().until_stale(leaderless_timeout);
+        let until_stale = self.cluster.clone().until_stale(leaderless_timeout);
         let (queue, responses) = mpsc::channel(RESPONSE_QUEUE_LEN);
         let (id, wake) = self.shared.lock().subscribers.open(node);
 
@@ -178,7 +179,7 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         });
         let stream = NodeStream { id, wake, shared: self.shared.clone(), queue, catalog };
         stream.update_subscription(first)?;
-        tokio::spawn(stream.run(requests, too_old));
+        tokio::spawn(stream.run(requests, until_stale));
 
         Ok(Response::new(ReceiverStream::new(responses)))
     }
@@ -242,6 +243,9 @@ impl NodeStream {
         }
     }
 
+    /// Applies the node's subscription changes and sends it updates, until it disconnects or
+    /// `too_old` completes. A response is built only when the queue has space, so a slow node's
+    /// updates are coalesced.
     async fn serve(
         &mut self,
         mut requests: Streaming<EndpointSubscription>,

@@ -143,14 +143,16 @@ impl SessionService {
         let cluster_version = self.cluster.handle().view(State::cluster_version);
         check_agent(name, &protocol, cluster_version)?;
         let op = Op::RegisterNode { name: name.clone(), info: Box::new(info) };
+        // The Raft host replaces the command's time of zero with the cluster's clock.
         let applied = self.cluster.propose_local(Command::new(0, op)).await?;
         let Reply::Session { session } = applied.result.map_err(refusal_status)? else {
             return Err(Status::internal("node registration did not return a session"));
         };
 
         self.cluster.handle().wait_applied(applied.index).await;
-        let leader = || self.cluster.not_leader();
-        let signals = self.sessions.register(name, session, *protocol.end()).ok_or_else(leader)?;
+        let not_leader = || self.cluster.not_leader();
+        let signals =
+            self.sessions.register(name, session, *protocol.end()).ok_or_else(not_leader)?;
         let welcome = self.cluster.handle().view(|state| self.welcome(state, name));
         let welcome = welcome.ok_or_else(|| Status::aborted("the node has just been deleted"))?;
         Ok(Attachment { session, cluster_version, welcome, signals })
@@ -242,22 +244,26 @@ impl session_service_server::SessionService for SessionService {
         Ok(Response::new(ReceiverStream::new(responses).map(Ok).boxed()))
     }
 
+    /// Opens a node agent's session: checks its `Hello`, registers the node, and starts the
+    /// session's loop, whose first message is `Welcome`.
     async fn attach(
         &self,
         request: Request<Streaming<AgentMessage>>,
     ) -> RpcResult<Self::AttachStream> {
-        let holder = auth::node(&request)?;
+        let certified_name = auth::node(&request)?;
         let certificate = Certificate::of_request(&request)?;
         let mut messages = request.into_inner();
         let Hello { name, info, protocol, oldest_protocol, seen, volumes, assignment } =
             *hello(&mut messages).await?;
-        if name != holder {
+        if name != certified_name {
             return Err(auth::denied(format!(
-                "the certificate of {holder} is not valid for node {name}"
+                "the certificate of {certified_name} is not valid for node {name}"
             )));
         }
 
         let key = certificate.key.id();
+        // An agent sends its assignment only to a cluster on hold, which adopts it when it resumes.
+        // It is recorded first, because `admit` refuses every node during a hold.
         if let Some(assignment) = assignment.filter(|_| self.cluster.handle().status().is_leader) {
             self.record_claims(&name, &key, &info).await?;
             let report = HeldNode { info: info.clone(), assignment, volumes: volumes.clone() };

@@ -30,6 +30,8 @@ pub(super) fn add(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsag
     add_volumes(scrape, state, now_ms);
 }
 
+/// Adds the metrics of each node. `usage` has each node's measured usage, if it is known, in the
+/// order of `state.nodes()`.
 fn add_nodes(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>) {
     let cores = |millis: u64| millis as f64 / 1000.0;
     let nodes =
@@ -44,7 +46,7 @@ fn add_nodes(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>) 
             node.draining
                 && conditions::of_node(state, node)
                     .iter()
-                    .any(|one| one.kind == conditions::DRAINED && one.status)
+                    .any(|condition| condition.kind == conditions::DRAINED && condition.status)
         })
         .add("dray_node_disk_pressure", "Whether the node's disk is nearly full", |(node, ..)| {
             node.disk_pressure
@@ -90,28 +92,30 @@ fn add_probes(scrape: &mut Scrape, state: &State) {
 }
 
 fn add_workloads(scrape: &mut Scrape, state: &State) {
-    let services = state
-        .workloads()
-        .values()
-        .filter(|one| matches!(one.spec.kind, WorkloadKind::Service | WorkloadKind::Daemon));
+    let services = state.workloads().values().filter(|workload| {
+        matches!(workload.spec.kind, WorkloadKind::Service | WorkloadKind::Daemon)
+    });
 
     scrape
-        .rows(services, |one| {
-            vec![("namespace", one.name.namespace().into()), ("workload", one.name.short().into())]
+        .rows(services, |workload| {
+            vec![
+                ("namespace", workload.name.namespace().into()),
+                ("workload", workload.name.short().into()),
+            ]
         })
         .add(
             "dray_workload_replicas_desired",
             "Tasks that a service or daemon should have, except those that a user has paused or \
              stopped",
-            |one| {
+            |workload| {
                 let stopped = state
-                    .tasks_of(&one.name)
+                    .tasks_of(&workload.name)
                     .filter(|task| task.paused || task.suspended.is_some());
-                (one.wanted() as usize).saturating_sub(stopped.count())
+                (workload.wanted() as usize).saturating_sub(stopped.count())
             },
         )
-        .add("dray_workload_replicas_ready", "Ready tasks of a service or daemon", |one| {
-            state.tasks_of(&one.name).filter(|task| state.is_task_ready(task)).count()
+        .add("dray_workload_replicas_ready", "Ready tasks of a service or daemon", |workload| {
+            state.tasks_of(&workload.name).filter(|task| state.is_task_ready(task)).count()
         });
 }
 
@@ -164,19 +168,24 @@ fn add_migrations(scrape: &mut Scrape, state: &State) {
     let mode = scrape.rows([balancer.mode], |mode| vec![("mode", spelled(mode))]);
     mode.add("dray_balancer_info", "Always 1, labeled with the balancer's mode", |_| true);
 
-    let all = MigrationTrigger::ALL
+    let outcomes = MigrationTrigger::ALL
         .into_iter()
         .flat_map(|trigger| MigrationResult::ALL.map(|result| (trigger, result)));
     scrape
-        .rows(all, |(trigger, result)| {
+        .rows(outcomes, |(trigger, result)| {
             vec![("trigger", spelled(trigger)), ("result", spelled(result))]
         })
         .add("dray_migrations_total", "Finished migrations", |(trigger, result)| {
             totals.count(*trigger, *result)
         });
 
-    let open = state.migrations().values().filter(|migration| !migration.is_finished()).count();
-    scrape.add("dray_migrations_in_progress", "Migrations that are queued or under way", open);
+    let in_progress =
+        state.migrations().values().filter(|migration| !migration.is_finished()).count();
+    scrape.add(
+        "dray_migrations_in_progress",
+        "Migrations that are queued or under way",
+        in_progress,
+    );
     scrape.add(
         "dray_migration_sent_bytes_total",
         "Bytes that successful migrations have sent",
@@ -212,12 +221,13 @@ fn add_volumes(scrape: &mut Scrape, state: &State, now_ms: u64) {
         );
 
     let labels = |backup: &backups::Backup| {
+        // The schedule is given as `KIND/NAME`.
         let name = backup.schedule.split_once('/').unwrap_or_default().1;
         [task_labels(&backup.task), vec![("schedule", namespace::short(name))]].concat()
     };
 
     scrape
-        .rows(backups::active(state).into_iter().filter(|one| !one.spec.suspended), labels)
+        .rows(backups::active(state).into_iter().filter(|backup| !backup.spec.suspended), labels)
         .add(
             "dray_volume_backup_last_success_timestamp_seconds",
             "When the last stored backup of a task's volumes started, or 0",

@@ -38,20 +38,21 @@ pub(crate) async fn with_metrics<T>(
     detail: UsageDetail<'_>,
     read: impl FnOnce(&State, &Metrics, u64) -> T,
 ) -> T {
+    // There is no channel if this scheduler is the leader, or knows none.
     let Some(leader) = cluster.leader_channel() else {
         return cluster.with_metrics(|state, metrics, now_ms| read(state, metrics, now_ms));
     };
 
     let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch(leader, detail)).await;
     let fetched = fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
-    let known = fetched.inspect_err(
+    let reports = fetched.inspect_err(
         |error| tracing::warn!(%error, "failed to fetch resource usage metrics from the leader"),
     );
 
     cluster.handle().view(|state| {
         let mut metrics = Metrics::default();
         let now_ms = cluster.handle().now_ms(state);
-        for NodeUsageReport { node, usage } in known.unwrap_or_default() {
+        for NodeUsageReport { node, usage } in reports.unwrap_or_default() {
             if let Some(node) = state.node(&node) {
                 metrics.record(state, node, usage.into_parts(now_ms), now_ms);
             }
@@ -85,6 +86,8 @@ async fn fetch(leader: Channel, detail: UsageDetail<'_>) -> Result<Vec<NodeUsage
 }
 
 /// Builds the Raft leader's response to a follower's request for the nodes' resource usage metrics.
+///
+/// A request that names no nodes asks for all. Nodes without metrics are left out.
 pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<NodeUsageReport> {
     let wanted: BTreeSet<&str> = request.nodes.iter().map(String::as_str).collect();
 

@@ -373,6 +373,9 @@ struct Host {
 }
 
 impl Host {
+    /// Feeds inputs, link events and ticks to the replica, and performs its I/O after each, until
+    /// the last handle is dropped. `drafted` receives the snapshots that a background thread has
+    /// written.
     async fn run(
         &mut self,
         mut inputs: mpsc::Receiver<Input>,
@@ -403,10 +406,12 @@ impl Host {
             }
 
             let effects = self.process_ready()?;
+            // `process_ready` has persisted the first snapshot, which these callers wait for.
             for reply in self.initialize_waiters.drain(..) {
                 let _ = reply.send(Ok(()));
             }
 
+            // Performing effects can make more of them ready, so the next turn must not block.
             has_more = effects.is_some();
             if let Some(effects) = effects {
                 self.respond(effects);
@@ -416,6 +421,8 @@ impl Host {
         }
     }
 
+    /// Passes a batch of inputs to the replica. Proposals and reads are answered later, by their
+    /// tickets.
     fn handle_inputs(&mut self, batch: impl Iterator<Item = Input>) {
         let shared = self.shared.clone();
         let replica = &mut shared.replica.lock();
@@ -440,7 +447,8 @@ impl Host {
             }
         }
 
-        // All readers share one Raft read index, and so one quorum round trip.
+        // All readers share one Raft read index, and so one quorum round trip. If the replica
+        // refuses, dropping the readers fails their calls.
         if !readers.is_empty()
             && let Ok(ticket) = replica.read_index()
         {
@@ -470,17 +478,20 @@ impl Host {
         }
     }
 
-    /// Performs the Raft replica's pending I/O: writes to disk and sends messages.
+    /// Performs the Raft replica's pending I/O: writes to disk and sends messages. Then shows
+    /// readers the new state. Returns the remaining effects, which answer callers, or `None` if
+    /// nothing was pending.
     fn process_ready(&mut self) -> Result<Option<Effects>, HostError> {
-        let parts = self.shared.clone();
-        let replica = &mut *parts.replica.lock();
+        let shared = self.shared.clone();
+        let replica = &mut *shared.replica.lock();
         let Some(mut effects) = replica.ready()? else { return Ok(None) };
 
+        // Early messages needn't wait for the disk. The others are sent only after the save.
         self.send(std::mem::take(&mut effects.early), replica);
         if !effects.persist.is_empty() {
             let started = Instant::now();
             self.log.save(std::mem::take(&mut effects.persist))?;
-            parts.instruments.log_writes.observe(started.elapsed().as_secs_f64());
+            shared.instruments.log_writes.observe(started.elapsed().as_secs_f64());
         }
 
         self.peers.set_members(replica.state().members());
@@ -490,7 +501,7 @@ impl Host {
         }
 
         self.send(std::mem::take(&mut effects.messages), replica);
-        parts.reveal(replica.state(), &mut effects);
+        shared.reveal(replica.state(), &mut effects);
         Ok(Some(effects))
     }
 

@@ -136,12 +136,15 @@ impl RaftLog {
                 }
                 (wal, replay(&path, &payloads)?)
             } else if let Some(snapshot) =
-                snapshot_file::list(directory)?.into_iter().find(|one| one.extension().is_none())
+                snapshot_file::list(directory)?.into_iter().find(|file| file.extension().is_none())
             {
+                // A committed snapshot (a staged one ends in `.new`) without a log means that the
+                // log was lost. This must not pass for a first start.
                 return Err(LogError::Incomplete { path, snapshot });
             } else {
                 (Wal::create(&path, &encode(0, None, Vec::new()))?, LogContents::default())
             };
+        // Snapshot number zero means that there is no snapshot yet.
         let snapshot =
             (contents.snapshot > 0).then(|| snapshot_file::read(directory, contents.snapshot));
 
@@ -261,26 +264,28 @@ fn check_quarantine(directory: &Path) -> Result<(), LogError> {
     }
 }
 
+/// Combines the WAL's records into the log's contents. The first record names the snapshot, and the
+/// last hard state wins. Fails if a record is malformed or leaves a gap in the entries.
 fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
-    let bad =
+    let invalid_record =
         |record, problem: String| LogError::InvalidRecord { path: path.into(), record, problem };
-    let mut kept = LogContents::default();
+    let mut contents = LogContents::default();
     for (number, payload) in payloads.iter().enumerate() {
-        let record =
-            WalRecord::decode(payload.as_slice()).map_err(|e| bad(number, e.to_string()))?;
+        let record = WalRecord::decode(payload.as_slice())
+            .map_err(|e| invalid_record(number, e.to_string()))?;
         if number == 0 {
-            kept.snapshot = record.snapshot;
+            contents.snapshot = record.snapshot;
         }
         if record.hard_state.is_some() {
-            kept.hard_state = record.hard_state;
+            contents.hard_state = record.hard_state;
         }
 
         let added = record.entries.len();
         let entries = record.entries.into_iter();
-        kept.extend(entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect());
+        contents.extend(entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect());
 
-        if let Some((before, after)) = gap(&kept.entries, added) {
-            return Err(bad(
+        if let Some((before, after)) = gap(&contents.entries, added) {
+            return Err(invalid_record(
                 number,
                 format!("the log has a gap: entry {after} follows entry {before}"),
             ));
@@ -288,10 +293,10 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
     }
 
     if payloads.is_empty() {
-        return Err(bad(0, "the record is missing".into()));
+        return Err(invalid_record(0, "the record is missing".into()));
     }
 
-    Ok(kept)
+    Ok(contents)
 }
 
 /// Finds a gap before one of the last `added` entries.

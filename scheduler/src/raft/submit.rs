@@ -164,10 +164,12 @@ async fn send_batches(raft: RaftHandle, peers: Peers, mut submissions: mpsc::Rec
         let response = tokio::select! {
             biased;
             response = timeout(ATTEMPT_TIMEOUT, call) => response.ok().flatten(),
-            _ = status.wait_for(|now| now.leader != leader) => None,
+            _ = status.wait_for(|latest| latest.leader != leader) => None,
         };
 
+        // A busy scheduler pauses briefly, so that the next batch is larger.
         let is_busy = batch.writers.len() >= BUSY_WRITES && started.elapsed() >= BUSY_DURATION;
+        // Without a response, dropping the batch fails its callers.
         if let Some(response) = response {
             batch.respond(response);
         }

@@ -126,6 +126,9 @@ impl Connections {
         self.stop.run_until_cancelled(accept).await
     }
 
+    /// Serves a connection in a new Tokio task. Anybody can open an anonymous connection, so their
+    /// number and their lifetime are limited. One stops being anonymous when it presents a valid
+    /// token.
     pub(super) fn serve(
         &mut self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -133,12 +136,14 @@ impl Connections {
         origin: Origin,
     ) {
         let origin = Arc::new(origin);
-        // The future has room for its stream several times, and a TLS stream takes over a kilobyte.
+        // The stream is boxed, because the future holds space for it several times, and a TLS
+        // stream takes over a kilobyte.
         let serving = run(Box::new(stream), router, origin.clone(), self.stop.child_token());
         if !origin.is_anonymous() {
             return drop(self.tasks.spawn(serving));
         }
 
+        // Make space for this connection by closing the oldest ones that are still anonymous.
         self.anonymous.retain(|(origin, task)| origin.is_anonymous() && !task.is_finished());
         let evicted = self.anonymous.len().saturating_sub(ANONYMOUS_MAX - 1);
         for (_, task) in self.anonymous.drain(..evicted) {
@@ -148,6 +153,7 @@ impl Connections {
         let watched = origin.clone();
         let task = self.tasks.spawn(async move {
             let mut serving = pin!(watched.abort.run_until_cancelled(serving));
+            // After the timeout, only a client that has authenticated meanwhile is served further.
             if timeout(ANONYMOUS_LIFETIME, serving.as_mut()).await.is_err()
                 && !watched.is_anonymous()
             {
@@ -186,7 +192,7 @@ async fn run(
         .initial_connection_window_size(16 << 20);
 
     let opened = Instant::now();
-    let end = stop.clone();
+    let close_gracefully = stop.clone();
     let service =
         hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
             if let Some(peer) = origin.peer() {
@@ -195,16 +201,18 @@ async fn run(
 
             request.extensions_mut().insert(origin.clone());
             let origin = origin.clone();
-            let end = end.clone();
+            let close_gracefully = close_gracefully.clone();
             let version = request.version();
 
             router.clone().oneshot(drain::on_drop(request)).map_ok(move |mut response| {
+                // Close an anonymous connection gracefully once it is halfway to its limit of
+                // responses or of time, so that it isn't cut off in the middle of a request.
                 if origin.is_anonymous()
                     && (origin.count_anonymous_response()
                         || opened.elapsed() > ANONYMOUS_LIFETIME / 2)
                 {
                     if version == Version::HTTP_2 {
-                        end.cancel();
+                        close_gracefully.cancel();
                     } else {
                         let close = HeaderValue::from_static("close");
                         response.headers_mut().insert(header::CONNECTION, close);

@@ -78,6 +78,7 @@ pub(super) async fn admit(
     next: Next,
 ) -> Response {
     let path = if dray_rest::is_grpc(&request) { request.uri().path() } else { "" };
+    // Anybody may make these two calls, so only their number per connection is limited.
     if ["/grpc.health.v1.Health/Check", "/dray.internal.v1.JoinService/Join"].contains(&path) {
         let Some(_slot) = origin.open_call_slot() else {
             return Status::resource_exhausted("too many calls on one connection").into_http();
@@ -133,6 +134,8 @@ impl Gate {
         }
     }
 
+    /// Authenticates a claim, and checks that its user may make the call. Refusals are audited. A
+    /// valid credential lifts the limits of an anonymous connection, even if the call is refused.
     async fn admit(&self, claim: Result<Claim, Status>, origin: &Origin) -> Result<Caller, Status> {
         let claim = claim?;
         // A removed scheduler is about to exit, and its state is stale.
@@ -146,6 +149,8 @@ impl Gate {
             return Ok(caller);
         }
 
+        // The token or the role may be newer than this scheduler's state, so catch up and check
+        // again before refusing.
         self.catch_up().await?;
         let caller = authenticate().inspect_err(|status| self.audit_rejection(&claim, status))?;
         origin.trust();
@@ -282,6 +287,7 @@ fn requirement(request: &Request) -> Result<(&'static str, Right), Status> {
         Some(name) => {
             access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call"))
         }
+        // A request that is no call, such as one for the OpenAPI file, is open to every user.
         None => Ok(("", Right::User)),
     }
 }
@@ -306,6 +312,7 @@ fn credential(headers: &HeaderMap, origin: &Origin) -> Result<Credential, Status
 /// Runs a user's gRPC call until it ends, its deadline passes or the user loses access, and audits
 /// how it went.
 pub(super) async fn supervise(request: Request, next: Next) -> Response {
+    // Internal calls and health checks have no user.
     let Some(caller) = request.extensions().get::<Arc<Caller>>().cloned() else {
         return next.run(request).await;
     };
@@ -328,6 +335,7 @@ pub(super) async fn supervise(request: Request, next: Next) -> Response {
         return response;
     }
 
+    // This writes the call's audit entry only if it needs one and the handler hasn't written it.
     match caller.audit(&[], "").await {
         Ok(()) => {
             response.map(|body| Supervised::wrap(body, &caller, deadline, Direction::Response))

@@ -48,7 +48,7 @@ fn abort_one(
     let id = migration.id;
     let task = migration.task.clone();
     let reason = failure.lines().next().unwrap_or_default();
-    let stays = format!("{task} stays on {}: {reason}", migration.source);
+    let migration_message = format!("{task} stays on {}: {reason}", migration.source);
     state.warn(&task, "MigrationAborted", format!("{id} was aborted: {reason}"));
     migration.failure = Some(failure);
     volume_bases::release(state, &migration);
@@ -59,11 +59,13 @@ fn abort_one(
     state.edit_task(&task, |task| {
         task.migration = None;
         task.migration_history.record_failure(now_ms);
+        // A cancellation, or an abort that the state of the cluster caused, isn't counted as a
+        // fault.
         task.migration_history.faults +=
             u32::from(matches!(result, MigrationResult::Failed | MigrationResult::TimedOut));
     });
 
-    state.warn(&id, "Aborted", stays);
+    state.warn(&id, "Aborted", migration_message);
 }
 
 /// Aborts the task's migration, if it has one that is neither committed nor aborted yet.

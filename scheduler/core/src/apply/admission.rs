@@ -38,6 +38,7 @@ pub(super) fn admit(
     }
 
     check_all_open(state, op)?;
+    // Apply the operation to a copy, so that a refusal leaves the state unchanged.
     let mut draft = state.clone();
     let reply = apply(&mut draft, op)?;
     draft.measure_changes();
@@ -149,6 +150,8 @@ fn is_exempt(op: &Op) -> bool {
     is_planned || is_about_nodes || is_recovery
 }
 
+/// Checks the policy's totals and the quota of each namespace that the command has changed, and the
+/// size of the whole cluster's state.
 fn check_totals(before: &State, after: &State) -> Result<(), Refusal> {
     let changed: BTreeSet<String> = after.changes().iter().map(Change::to_string).collect();
     let namespaces: BTreeSet<&str> =
@@ -166,12 +169,14 @@ fn check_totals(before: &State, after: &State) -> Result<(), Refusal> {
         quota::check(before, after, name)?;
     }
 
+    // A cluster that is over the limit already may stay so, but not grow.
     if after.cluster_footprint().bytes > before.cluster_footprint().bytes.max(CLUSTER_BYTES_MAX) {
         return Err(Refusal::ClusterFull);
     }
     Ok(())
 }
 
+/// Checks each workload that the command has changed, or that uses a secret that it has changed.
 fn check_workloads(before: &State, after: &State, op: &Op) -> Result<(), Refusal> {
     let mut names = BTreeSet::new();
     for change in after.changes() {
@@ -194,6 +199,8 @@ fn check_workloads(before: &State, after: &State, op: &Op) -> Result<(), Refusal
     blame(op, refusals)
 }
 
+/// Checks the size of a workload's secrets and, if its spec has changed, its namespace's policy and
+/// its conflicts with other workloads.
 fn check_workload(before: &State, after: &State, workload: &Workload) -> Result<(), Refusal> {
     let old = before.workload(&workload.name).map(|old| &old.spec);
 

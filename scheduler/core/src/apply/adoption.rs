@@ -114,6 +114,8 @@ impl<'a> Adoption<'a> {
             reports.extend(hold.reports.iter().map(|(node, report)| (node, &report.assignment)));
         }
 
+        // Find the nodes that are ahead of the log, and sort them newest first. An assignment
+        // without the node's settings is no use, because the node's record is rebuilt from them.
         let mut ahead = Vec::new();
         for (&node, &assignment) in &reports {
             let is_in_log = old.identity().check_contains(assignment.position.as_ref()).is_ok();
@@ -121,7 +123,7 @@ impl<'a> Adoption<'a> {
                 ahead.push((node, assignment));
             }
         }
-        ahead.sort_by_key(|(_, one)| std::cmp::Reverse(rank(one)));
+        ahead.sort_by_key(|(_, assignment)| std::cmp::Reverse(rank(assignment)));
 
         let ahead_nodes = ahead.iter().map(|(node, _)| *node).collect();
         let service_ips =
@@ -146,6 +148,8 @@ impl<'a> Adoption<'a> {
         self.differences.push(Difference { object: object.to_string(), change: change.into() });
     }
 
+    /// Adds or updates the record of each node that is ahead. A node whose overlay IP can't be
+    /// claimed is removed from `ahead`, so that its assignment isn't adopted.
     fn adopt_nodes(&mut self) {
         let Some(hold) = self.old.identity().hold() else { return };
         for (name, _) in self.ahead.clone() {
@@ -164,12 +168,15 @@ impl<'a> Adoption<'a> {
                 self.note(&object, change);
             }
 
+            // A session ID is the log index of a node's registration, which for a new node is this
+            // entry.
             self.new.sessions.entry(name.clone()).or_insert(self.new.applied);
             self.new.nodes.insert(name.clone(), node);
         }
     }
 
-    /// Returns the record of a node that is ahead, and claims its overlay IP.
+    /// Returns the record of a node that is ahead, and claims its overlay IP. Returns `None` if
+    /// that IP is invalid or taken.
     fn reported_node(&mut self, name: &NodeName, report: &HeldNode) -> Option<Node> {
         let settings = report.assignment.node.clone()?;
         let now_ms = self.new.clock_ms;
@@ -188,7 +195,7 @@ impl<'a> Adoption<'a> {
         };
         let mut node = Node {
             info: report.info.clone(),
-            // The tasks of a lost node would be placed a second time.
+            // If the node stayed lost, its tasks would be placed a second time.
             liveness: Liveness::Ready,
             since_ms: if base.is_ready() { base.since_ms } else { now_ms },
             cordoned: settings.cordoned,
@@ -198,6 +205,7 @@ impl<'a> Adoption<'a> {
             } else {
                 base.draining_since_ms
             },
+            // Uncordoning a node also cancels its deletion.
             deleting: base.deleting && settings.cordoned,
             off: false,
             label_overrides: settings.label_overrides,

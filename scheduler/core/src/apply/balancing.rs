@@ -10,6 +10,8 @@ use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 
+/// Changes the balancer's settings. Those that are `None` stay as they are. `quiet_hours` has at
+/// most one item, and an empty list removes the quiet hours.
 pub(super) fn configure(
     state: &mut State,
     mode: Option<BalancerMode>,

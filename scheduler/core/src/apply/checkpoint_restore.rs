@@ -82,30 +82,31 @@ fn check_original_task(
     subject: &CheckpointSubject,
 ) -> Result<(), Refusal> {
     let id = &subject.task;
-    let no_place =
+    let refusal =
         |why: String| Refusal::CannotRestoreInPlace { name: name.clone(), task: id.clone(), why };
     let workload = &id.workload;
     let Some(found) = state.workload(workload) else {
-        return Err(no_place(format!("workload {workload} no longer exists")));
+        return Err(refusal(format!("workload {workload} no longer exists")));
     };
     if found.deleting {
-        return Err(no_place(format!("workload {workload} is being deleted")));
+        return Err(refusal(format!("workload {workload} is being deleted")));
     }
     if !found.wants(id.slot) || state.task(id).is_none() {
-        return Err(no_place(format!("workload {workload} has no such task; scale it up")));
+        return Err(refusal(format!("workload {workload} has no such task; scale it up")));
     }
 
-    let now = state.template(workload, found.revision);
-    if now.is_some_and(|now| subject.spec.template.can_update_in_place(now)) {
+    let current = state.template(workload, found.revision);
+    if current.is_some_and(|current| subject.spec.template.can_update_in_place(current)) {
         return Ok(());
     }
 
-    let now = now.map(|now| &now.container().image);
-    let then = &subject.spec.template.container().image;
-    let called = image::name(then);
-    Err(no_place(match now {
-        Some(now) if now != then && image::name(now) == called => {
-            format!("image {called} of workload {workload} has a different digest now")
+    // A new digest under the same image name isn't visible in the manifest, so say that explicitly.
+    let current_image = current.map(|current| &current.container().image);
+    let checkpoint_image = &subject.spec.template.container().image;
+    let image_name = image::name(checkpoint_image);
+    Err(refusal(match current_image {
+        Some(now) if now != checkpoint_image && image::name(now) == image_name => {
+            format!("image {image_name} of workload {workload} has a different digest now")
         }
         _ => format!(
             "the template of workload {workload} has changed; apply the manifest that the \
@@ -130,8 +131,10 @@ fn restore_as(
     network::unpublish_taken_ports(state, workload, &mut spec.template);
     workloads::check_new(state, workload, &subject.labels, &spec)?;
 
+    // This is the last step that can fail, so it comes before the other writes.
     let ip = tasks::allocate_ip(state)?;
     workloads::put_new(state, workload, &subject.labels, &spec);
+    // The only task is in slot 0, at a new workload's first revision, 1.
     let id = TaskId { workload: workload.clone(), slot: 0 };
     tasks::put_new(state, id.clone(), 1, ip, Some(name.clone()));
 

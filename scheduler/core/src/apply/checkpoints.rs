@@ -30,7 +30,7 @@ const FAILED_CHECKPOINTS_KEPT: usize = 20;
 
 /// Records a new checkpoint, which makes the task's node take it.
 pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult {
-    let begin = check(state, &request.task, request.base.as_ref())?;
+    let checked = check(state, &request.task, request.base.as_ref())?;
     let name = match &request.name {
         Some(name) => {
             check_within("name", name.as_str(), request.task.namespace())?;
@@ -40,12 +40,12 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
     };
 
     let task = state.require_task(&request.task)?;
-    let unknown = || Refusal::UnknownTask { task: request.task.clone() };
-    let subject = subject(state, task, request.base.as_ref()).ok_or_else(unknown)?;
+    let unknown_task = || Refusal::UnknownTask { task: request.task.clone() };
+    let subject = subject(state, task, request.base.as_ref()).ok_or_else(unknown_task)?;
     let now_ms = state.clock_ms();
-    let params = begin.params;
+    let params = checked.params;
     let freeze_timeout_ms = params.freeze_timeout_ms(params.on_timeout == OnTimeout::Force);
-    let message = format!("{} on {}", task.id, begin.node);
+    let message = format!("{} on {}", task.id, checked.node);
 
     let checkpoint = Checkpoint {
         name: name.clone(),
@@ -53,7 +53,7 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
         phase: CheckpointPhase::Taking,
         failure: None,
         reason: request.origin,
-        node: begin.node,
+        node: checked.node,
         epoch: task.epoch,
         leave_running: request.leave_running,
         params,
@@ -66,7 +66,8 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
         deleted: false,
     };
 
-    // Nobody would see the refusal of a periodic checkpoint, so it is recorded as failed.
+    // A periodic checkpoint must fit its namespace's limit on stored bytes. Nobody would see a
+    // refusal, so one that doesn't fit is recorded as failed.
     let is_periodic = request.origin == CheckpointOrigin::Policy && !checkpoint.is_by_drain();
     if is_periodic && let Err(refusal) = check_periodic_checkpoint(state, &request.task) {
         fail(state, checkpoint, &refusal.to_string());

@@ -49,8 +49,8 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
         })
         .collect();
 
-    // First the nodes that already have a task of the workload: they may have been ineligible for a
-    // while.
+    // The first pass gives a node the slot of a task that it still has, since the node may have
+    // been ineligible for a while. The second gives free slots to the remaining nodes.
     for find_slot in [existing_slot, free_slot] {
         for node in &admitting {
             if !slots.values().any(|name| *name == node.name)

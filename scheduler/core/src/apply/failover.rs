@@ -38,7 +38,9 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     let primary = state.require_node(&group.first().node)?;
     check_has_ended(state, task, primary).map_err(refuse)?;
 
-    let ended_ms = group.last_write_ms().unwrap_or(u64::MAX).min(state.clock_ms());
+    // Unless its node is lost and its lease has expired, the task may have written until now.
+    let last_write_ms = group.last_write_ms().unwrap_or(u64::MAX).min(state.clock_ms());
+    // The machine is off, so even a task without a lease may be placed elsewhere.
     if primary.off {
         state.epoch_grants_mut().release(task);
     }
@@ -47,18 +49,22 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_exited(task)) {
         state.edit_task(task, |task| task.desired = DesiredState::Stop);
     }
-    recover_volumes(state, task, ended_ms);
+    recover_volumes(state, task, last_write_ms);
     Ok(Reply::Done)
 }
 
-/// Checks that a task writes to its volumes no more, or can't start with them.
+/// Checks that a task can no longer write to its volumes on `primary`. The error tells the user
+/// what to do.
 fn check_has_ended(state: &State, id: &TaskId, primary: &Node) -> Result<(), String> {
     let Some(task) = state.task(id).filter(|task| !state.is_vacant(task)) else { return Ok(()) };
     let name = &primary.name;
-    let fails =
+    let is_down =
         matches!(task.observed.phase, TaskPhase::Failed | TaskPhase::BackOff | TaskPhase::Exited);
-    let has_ended = if primary.is_ready() { fails && !primary.silent } else { primary.off };
+    // A ready node's report counts only if the node is still sending heartbeats. For a lost node,
+    // an operator must have declared the machine off.
+    let has_ended = if primary.is_ready() { is_down && !primary.silent } else { primary.off };
 
+    // A task is fenced while it has an undecided migration, whose target may yet run it.
     if has_ended && !state.is_fenced(task) {
         Ok(())
     } else if primary.is_responsive() {
@@ -90,7 +96,8 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
         }
     }
 
-    let concerned: Vec<Volume> = state
+    // Other nodes' volumes may have a copy on this node, or be due to move to it.
+    let referring_to_node: Vec<Volume> = state
         .volumes()
         .records()
         .values()
@@ -99,7 +106,7 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
         })
         .cloned()
         .collect();
-    for mut volume in concerned {
+    for mut volume in referring_to_node {
         forget_copy(&mut volume, node);
         volume.destination.take_if(|destination| destination == node);
         state.put_volume(volume);
@@ -108,8 +115,8 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
 
 /// Recovers a task's volumes after their node is lost: promotes their replicas to primary if these
 /// are complete, and otherwise recreates all the volumes empty. The lost node's volumes are kept in
-/// case it comes back. `ended_ms` is the latest time at which the task may have written.
-fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
+/// case it comes back. `last_write_ms` is the latest time at which the task may have written.
+fn recover_volumes(state: &mut State, slot: &TaskId, last_write_ms: u64) {
     // A migration may be writing to the replica.
     if let Some(task) = state.task(slot).cloned() {
         abort_of_task(state, &task, "the task's volumes are failing over");
@@ -117,20 +124,21 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
 
     let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
     let mut volumes = group.to_vec();
-    let lost = group.first().node.clone();
+    let lost_node = group.first().node.clone();
     let Some(complete) = group.complete_replica().cloned() else {
         return detach_with_warning(state, volumes);
     };
 
-    let missing = if complete.in_sync {
+    let data_loss = if complete.in_sync {
         "no writes were lost".to_owned()
     } else {
-        let lag = humantime::format_duration(VolumeGroup::lag(&complete, ended_ms));
+        let lag = humantime::format_duration(VolumeGroup::lag(&complete, last_write_ms));
         format!("the last {lag} of writes are missing")
     };
 
     let promoted: Vec<Volume> =
         volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
+    // The old records are kept under new names, without the copies that have become primaries.
     for volume in &mut volumes {
         forget_copy(volume, &complete.node);
     }
@@ -138,8 +146,8 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
 
     for (volume, kept) in promoted.into_iter().zip(kept) {
         let message = format!(
-            "failed over to the replica on {}: {missing}; the data on {lost} is kept as volume \
-             {kept}",
+            "failed over to the replica on {}: {data_loss}; the data on {lost_node} is kept as \
+             volume {kept}",
             volume.node
         );
         state.warn(&volume.id, "FailedOver", message);
@@ -172,12 +180,14 @@ fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
 /// in-sync replicas there.
 pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     let group = existing_group(state, id)?;
-    let is_there =
+    let is_replica_ready =
         group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
-    if !is_there || !group.is_idle() || !group.must_leave() {
+    if !is_replica_ready || !group.is_idle() || !group.must_leave() {
         return Err(stale(format!("volume {id} is ready to leave its node")));
     }
 
+    // If the workload asks for replicas, the old primary becomes the replica, and is in sync.
+    // Otherwise the replica existed only for this move, and the old primary is given up.
     let is_replicated = group.policy().is_some();
     for mut volume in group.to_vec() {
         let Some(VolumeReplica { node, dir, .. }) = volume.replica.take() else { continue };
@@ -245,6 +255,7 @@ fn release_primary(state: &mut State, mut volume: Volume) -> Volume {
 pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> OpResult {
     let group = existing_group(state, id)?;
     let node = state.require_node(to)?;
+    // A request for the node that the volumes are already on cancels any pending move.
     let destination = Some(to.clone()).filter(|to| *to != group.first().node);
     let refuse = |why: String| Err(Refusal::VolumeUnavailable { id: id.clone(), why });
     if destination.is_some() {

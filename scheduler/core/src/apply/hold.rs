@@ -82,13 +82,17 @@ pub fn plan_record_held_node(state: &State, node: &NodeName, report: HeldNode) -
         .then(|| Op::RecordHeldNode { node: node.clone(), report: report.into() })
 }
 
+/// Records a node's report to a cluster that is on hold, for adoption when the cluster resumes.
 pub(super) fn record(state: &mut State, node: &NodeName, report: &HeldNode) -> OpResult {
-    let ahead = match state.identity().check_contains(report.assignment.position.as_ref()) {
-        Ok(()) => None,
-        Err(LogMismatch::Behind { seen }) => Some(seen),
-        Err(mismatch) => return Err(Refusal::invalid("assignment", mismatch.to_string())),
-    };
+    // The log position of the node's assignment, if this log lacks it.
+    let missing_position =
+        match state.identity().check_contains(report.assignment.position.as_ref()) {
+            Ok(()) => None,
+            Err(LogMismatch::Behind { seen }) => Some(seen),
+            Err(mismatch) => return Err(Refusal::invalid("assignment", mismatch.to_string())),
+        };
 
+    // The node can't report more capacity or other labels than it was approved for.
     let report = HeldNode { info: state.trust().limit(node, &report.info)?, ..report.clone() };
     let index = state.applied();
     let hold = state.identity_mut().hold_mut().ok_or(Refusal::ClusterNotOnHold)?;
@@ -96,21 +100,24 @@ pub(super) fn record(state: &mut State, node: &NodeName, report: &HeldNode) -> O
     hold.etag = index;
     hold.reports.insert(node.clone(), Arc::new(report));
 
-    // The log position of a node that has rebooted may be ahead of its assignment.
-    if let Some(seen) = LogPosition::latest([ahead, hold.nodes.get(node).copied()]) {
+    // Keep the later of this position and the one already recorded: the log position of a node that
+    // has rebooted may be ahead of its assignment.
+    if let Some(seen) = LogPosition::latest([missing_position, hold.nodes.get(node).copied()]) {
         hold.nodes.insert(node.clone(), seen);
     }
 
     Ok(Reply::Done)
 }
 
+/// Ends the hold: adopts what the nodes have reported, and starts a new log generation. With
+/// `expected_etag`, refuses if a node has reported since the admin saw that etag.
 pub(super) fn resume(
     state: &mut State,
     ignore_missing_nodes: bool,
-    expected: Option<u64>,
+    expected_etag: Option<u64>,
 ) -> OpResult {
     let etag = state.identity().hold().ok_or(Refusal::ClusterNotOnHold)?.etag;
-    if expected.is_some_and(|expected| expected != etag) {
+    if expected_etag.is_some_and(|expected| expected != etag) {
         return Err(Refusal::ReportsChanged);
     }
 
@@ -122,7 +129,8 @@ pub(super) fn resume(
         return Err(Refusal::NodesMissing { nodes: named.join(", ") + more });
     }
 
-    // Adoption reopens those that a node has seen committed.
+    // Adoption needs a state without undecided migrations, so abort all of them. It reopens those
+    // that a node has seen committed.
     abort_where(
         state,
         crate::state::MigrationResult::Cancelled,
@@ -132,7 +140,9 @@ pub(super) fn resume(
 
     let differences = adopt(state);
     state.identity_mut().resume(ignore_missing_nodes);
+    // The lost entries may have used epochs and IDs that this log doesn't know.
     state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);
+    // Resuming without a node declares it off, so that its tasks may restart elsewhere.
     for node in &missing_nodes {
         super::nodes::set_off(state, node);
     }

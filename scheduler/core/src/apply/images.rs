@@ -18,6 +18,8 @@ pub(super) fn import(state: &mut State, imported: &ImportedImage) -> OpResult {
         untag(state, reference);
     }
 
+    // If the cluster already has this content under this name, it keeps its holders, and no other
+    // namespace is charged for it.
     let pinned = image::pinned(reference, digest);
     let known = state.image(&pinned);
     let charge = known.map_or(&imported.charge, |image| &image.charge).clone();

@@ -75,6 +75,7 @@ fn start(
     }
 
     state.info(&object(), "MaintenanceStarted", format!("nodes: {}", nodes.len()));
+    // `begin` fills in the times and the attempt.
     let maintenance = Maintenance {
         spec: spec.clone(),
         started_ms: state.clock_ms(),
@@ -102,8 +103,8 @@ fn pause(state: &mut State, open: Maintenance, why: &str) -> Maintenance {
     Maintenance { phase: MaintenancePhase::Paused, message: why.into(), ..open }
 }
 
-/// After a pause, a command that has begun isn't run again. After a failure it is, and so is a
-/// drain.
+/// Resumes a paused or failed maintenance. After a pause, a command that has started isn't run
+/// again. After a failure, the command or the drain is retried.
 fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> {
     if open.phase == MaintenancePhase::Running {
         return Ok(open);
@@ -112,7 +113,8 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     let has_failed = open.phase == MaintenancePhase::Failed;
     let step = open.step;
     let attempt = open.attempt;
-    // Somebody has uncordoned the node, so it may have tasks again.
+    // If somebody has uncordoned the node meanwhile, it may have tasks again, so its turn starts
+    // over. That is unnecessary once its command and reboot are done.
     let node = open.current().and_then(|name| state.node(name));
     let starts_over = node.is_some_and(|node| !node.draining)
         && !matches!(step, MaintenanceStep::Recovering | MaintenanceStep::Returning);
@@ -121,6 +123,7 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
         && step == MaintenanceStep::Draining
         && let Some(name) = open.current()
     {
+        // Restart the drain, so that what failed in the earlier one no longer counts.
         let now_ms = state.clock_ms();
         state.edit_node(name, |node| node.draining_since_ms = now_ms);
     }
@@ -129,6 +132,7 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     let next_step = if starts_over { MaintenanceStep::Waiting } else { step };
     let mut resumed =
         begin(state, Maintenance { phase: MaintenancePhase::Running, ..open }, next_step);
+    // An agent runs a command once per attempt, so keeping the attempt keeps it from running again.
     if !has_failed && !starts_over {
         resumed.attempt = attempt;
     }
@@ -154,6 +158,8 @@ fn cancel(state: &mut State, open: Maintenance) -> Maintenance {
     Maintenance { phase: MaintenancePhase::Canceled, message: message.unwrap_or_default(), ..open }
 }
 
+/// Starts the current node's next step. If it has none left, or the node has been deleted, finishes
+/// its turn.
 fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, Refusal> {
     let name = running.current().cloned().ok_or_else(|| stale("a node is left".into()))?;
     let (Some(step), Some(node)) = (running.next_step(), state.node(&name).cloned()) else {

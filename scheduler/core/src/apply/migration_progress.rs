@@ -11,13 +11,15 @@ use super::abort::abort_undecided;
 use crate::migration_group;
 use crate::state::{MigrationResult, State};
 
+/// Applies a node's report about a migration: merges its statistics, and acts on the milestone. The
+/// report is ignored unless `node` really is the side that it claims to be.
 pub(super) fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
     let Some(mut migration) = state.migration(report.migration).cloned() else { return };
-    let side = match report.side {
+    let expected_reporter = match report.side {
         Side::Source => &migration.source,
         Side::Target => &migration.target,
     };
-    if side != node {
+    if expected_reporter != node {
         return;
     }
 
@@ -54,7 +56,8 @@ pub(super) fn progress(state: &mut State, node: &NodeName, report: &MigrationRep
                 &with_node_prefix(&migration, node, failure),
             );
         }
-        // Includes a target that cleaned up after an abort, which nothing waits for.
+        // Nothing waits for a target that cleans up after an abort. The remaining milestones are
+        // the other side's to report.
         (Side::Target, Milestone::Cleaned)
         | (Side::Target, Milestone::PreCopy | Milestone::Converged | Milestone::Frozen)
         | (

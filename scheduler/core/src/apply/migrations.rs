@@ -51,6 +51,9 @@ pub(super) fn create(
 }
 
 /// Requests the migrations of a load balancing plan, skipping those that are no longer possible.
+///
+/// An automatic plan is refused as stale if the balancer's mode no longer allows migrations, or if
+/// none of them is possible anymore. A user's plan may come out empty.
 pub(super) fn rebalance(
     state: &mut State,
     plan: &[PlannedMigration],
@@ -78,6 +81,8 @@ pub(super) fn rebalance(
     Ok(Reply::Migrations { ids })
 }
 
+/// Stores a new migration in the phase `Requested`, and links its task to it. Reserves what the
+/// target needs for a commit: the task's next fencing epoch, and a copy of each volume.
 fn request(
     state: &mut State,
     (id, group): (MigrationId, Option<GroupId>),

@@ -70,6 +70,7 @@ pub(super) fn finish_deletion(state: &mut State, name: &str) {
         return;
     }
 
+    // Registry credentials belong to no namespace.
     let secrets: Vec<SecretId> = state
         .secrets()
         .filter(|secret| {

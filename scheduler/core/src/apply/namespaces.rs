@@ -59,9 +59,11 @@ fn added_to(op: &Op) -> BTreeSet<&str> {
             [namespace::of(&write.id.name)].into()
         }
         Op::PutObject(object) => {
-            let bound =
+            // `Metrics` is the lowest role, so this selects every namespace in which the user has a
+            // role.
+            let with_roles =
                 object.spec.as_user().into_iter().flat_map(|user| user.namespaces(Role::Metrics));
-            bound.chain(object.namespace()).collect()
+            with_roles.chain(object.namespace()).collect()
         }
         Op::AttachVolume { to, .. } => [to.task.namespace()].into(),
         Op::ImportVolume { volumes, .. } => {

@@ -14,26 +14,28 @@ use crate::refusal::Refusal;
 use crate::state::State;
 
 /// Marks a node as permanently shut down. The planner removes it later.
+///
+/// Without `force`, refuses a node that is still ready, or whose tasks or volumes would be lost.
 pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResult {
     let node = state.require_node(name)?.clone();
     if !force && node.is_ready() {
         return Err(Refusal::NodeReady { node: name.clone() });
     }
 
-    let mut tasks = owned_tasks(state, name);
-    tasks.retain(|task| loses_something(state, task, node.off));
-    if !force && !tasks.is_empty() {
-        return Err(Refusal::NodeHasTasks { node: name.clone(), tasks });
+    let mut tasks_at_risk = owned_tasks(state, name);
+    tasks_at_risk.retain(|task| loses_something(state, task, node.off));
+    if !force && !tasks_at_risk.is_empty() {
+        return Err(Refusal::NodeHasTasks { node: name.clone(), tasks: tasks_at_risk });
     }
 
-    let volumes: Vec<VolumeId> = state
+    let unreplicated: Vec<VolumeId> = state
         .volumes()
         .on_node(name)
         .filter(|volume| !is_replicated(state, volume))
         .map(|volume| volume.id.clone())
         .collect();
-    if !force && !volumes.is_empty() {
-        return Err(Refusal::NodeHasVolumes { node: name.clone(), volumes });
+    if !force && !unreplicated.is_empty() {
+        return Err(Refusal::NodeHasVolumes { node: name.clone(), volumes: unreplicated });
     }
 
     if !node.deleting {

@@ -75,15 +75,17 @@ fn check_public_key(state: &State, name: &NodeName, new: &NodeInfo) -> Result<()
     })
 }
 
+/// Updates the record of a known node whose agent has registered again. The machine may have
+/// rebooted since its last session, or the node may have been declared lost, or both.
 fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     let name = old.name.clone();
-    let booted = old.info.boot_id != info.boot_id;
-    if booted {
+    let has_rebooted = old.info.boot_id != info.boot_id;
+    if has_rebooted {
         abort_of_node(state, &name, "was rebooted");
     }
 
-    let came_back = old.liveness == Liveness::Lost;
-    let since_ms = if came_back { state.clock_ms() } else { old.since_ms };
+    let was_lost = old.liveness == Liveness::Lost;
+    let since_ms = if was_lost { state.clock_ms() } else { old.since_ms };
     let mut node = Node {
         info: info.clone(),
         liveness: Liveness::Ready,
@@ -93,45 +95,48 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
         ..old.clone()
     };
     node.relabel();
-    node.unprobed |= booted;
+    node.unprobed |= has_rebooted;
 
-    if booted || came_back {
+    if has_rebooted || was_lost {
         // The machine may have been repaired, which its probes need time to show.
         for fault in node.faults.values_mut() {
             fault.since_ms = state.clock_ms();
         }
     }
 
-    let deadline = node.drain_deadline.take_if(|_| booted);
+    // A drain's deadline doesn't outlast a reboot.
+    let ended_deadline = node.drain_deadline.take_if(|_| has_rebooted);
     if node != old {
         state.put_node(node);
     }
 
-    if came_back {
+    if was_lost {
         state.info(&name, "Ready", "node is ready again");
         announce_isolated(state);
     }
 
     set_silent(state, &name, false);
-    if booted {
+    if has_rebooted {
         restore_after_reboot(state, &name);
         record_reboot(state, &old);
     }
 
-    if deadline.is_some_and(|deadline| deadline.ends_at_boot) && !old.deleting {
+    // A node that was cordoned only for its own shutdown accepts tasks again.
+    if ended_deadline.is_some_and(|deadline| deadline.ends_at_boot) && !old.deleting {
         let _exists = uncordon(state, &name);
     }
 }
 
 /// Counts a restart for each task that a reboot has ended, so that none stays ready.
 fn record_reboot(state: &mut State, node: &Node) {
-    let ended: Vec<TaskId> = state
+    let interrupted: Vec<TaskId> = state
         .tasks_on(&node.name)
         .filter(|task| matches!(task.observed.phase, TaskPhase::Running | TaskPhase::Unknown))
         .map(|task| task.id.clone())
         .collect();
 
-    let message = format!("the machine has rebooted; tasks that restart: {}", ended.len());
+    let message = format!("the machine has rebooted; tasks that restart: {}", interrupted.len());
+    // The reboot of a draining node is expected, so it is no warning.
     if node.draining {
         state.info(&node.name, "Rebooted", message);
     } else {
@@ -139,7 +144,7 @@ fn record_reboot(state: &mut State, node: &Node) {
     }
 
     let now_ms = state.clock_ms();
-    for id in ended {
+    for id in interrupted {
         state.edit_task(&id, |task| {
             task.observed.phase = TaskPhase::Preparing;
             task.observed.since_ms = now_ms;
@@ -148,7 +153,8 @@ fn record_reboot(state: &mut State, node: &Node) {
         });
     }
 
-    // The machine may have a new disk.
+    // The machine may have a new disk, so the replicas on it no longer count as in sync. That is
+    // done only where the volume's own node is ready to send them again.
     let replicated_here: Vec<_> = VolumeGroup::all(state)
         .filter(|group| group.is_in_sync() && group.replica_node() == Some(&node.name))
         .filter(|group| state.is_ready(&group.first().node))
@@ -355,6 +361,7 @@ pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) 
     Ok(Reply::Done)
 }
 
+/// Changes a node's taints. A taint that is in both `add` and `remove` is added.
 pub(super) fn taint(
     state: &mut State,
     name: &NodeName,
@@ -364,11 +371,11 @@ pub(super) fn taint(
     let node = state.require_node(name)?.clone();
     let taints = &(&node.taints - remove) | add;
     if taints != node.taints {
-        let all = taints.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let listed = taints.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         state.info(
             name,
             "Tainted",
-            format!("taints: {}", if all.is_empty() { "none" } else { &all }),
+            format!("taints: {}", if listed.is_empty() { "none" } else { &listed }),
         );
         state.put_node(Node { taints, ..node });
         daemons::reassign_slots(state);
@@ -448,6 +455,9 @@ fn start_draining(state: &mut State, name: &NodeName) -> OpResult {
 }
 
 /// Drains a node with a deadline. Tasks that an earlier drain has given up on are tried again.
+///
+/// `is_shutdown` means that the node itself asks for the drain, because its machine is shutting
+/// down. Otherwise a user asks.
 pub(super) fn drain_within(
     state: &mut State,
     name: &NodeName,
@@ -455,6 +465,8 @@ pub(super) fn drain_within(
     is_shutdown: bool,
 ) -> OpResult {
     let node = state.require_node(name)?;
+    // The next boot uncordons a node that only its shutdown has cordoned. A repeated request finds
+    // the node cordoned by the first one, so it keeps that one's decision.
     let ends_at_boot =
         is_shutdown && node.drain_deadline.map_or(!node.cordoned, |earlier| earlier.ends_at_boot);
     let now_ms = state.clock_ms();
@@ -468,7 +480,8 @@ pub(super) fn drain_within(
         at_ms = at_ms.min(earlier.at_ms);
     }
 
-    // A machine also asks for this when its maintenance reboots it.
+    // Only a user's drain keeps the node cordoned afterwards. A shutdown must not, because a
+    // maintenance's own reboot is a shutdown too.
     if !is_shutdown {
         keep_cordoned(state, name);
     }
@@ -488,21 +501,24 @@ pub(super) fn drain_within(
 
 /// Records which of a node's probes fail, with an event for each change.
 pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &ProbeFailures) {
-    let Some(before) = state.node(name).map(|node| node.faults.clone()) else { return };
+    let Some(old_faults) = state.node(name).map(|node| node.faults.clone()) else { return };
 
     let mut faults = BTreeMap::new();
     for (probe, message) in failures {
-        let since_ms = before.get(probe).map(|fault| fault.since_ms);
-        if since_ms.is_none() && state.is_relevant(probe) {
+        let failing_since_ms = old_faults.get(probe).map(|fault| fault.since_ms);
+        if failing_since_ms.is_none() && state.is_relevant(probe) {
             state.warn(name, &format!("{}Failed", probe.condition()), message);
         }
 
         faults.insert(
             probe.clone(),
-            NodeFault { message: message.clone(), since_ms: since_ms.unwrap_or(state.clock_ms()) },
+            NodeFault {
+                message: message.clone(),
+                since_ms: failing_since_ms.unwrap_or(state.clock_ms()),
+            },
         );
     }
-    for probe in before.keys() {
+    for probe in old_faults.keys() {
         if !failures.contains_key(probe) && state.is_relevant(probe) {
             state.info(
                 name,
@@ -517,7 +533,8 @@ pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &Probe
         node.unprobed = false;
     });
 
-    if before.contains_key(&NodeProbe::Overlay) != failures.contains_key(&NodeProbe::Overlay) {
+    // Whether tasks are reachable depends on the overlay network, so watchers must look again.
+    if old_faults.contains_key(&NodeProbe::Overlay) != failures.contains_key(&NodeProbe::Overlay) {
         state.announce_tasks_on(name);
         announce_isolated(state);
     }
@@ -561,16 +578,18 @@ pub(super) fn record_drain_result(
         return Err(Refusal::Stale { what: format!("{name} is being drained") });
     }
 
-    let reported = node.left_by_drain.unwrap_or_default();
-    for BlockedTask { task, reason } in blocked.iter().filter(|one| !reported.contains(&one.task)) {
+    let already_reported = node.left_by_drain.unwrap_or_default();
+    for BlockedTask { task, reason } in
+        blocked.iter().filter(|one| !already_reported.contains(&one.task))
+    {
         state.warn(task, "DrainBlocked", format!("task can't be moved off {name}: {reason}"));
     }
 
-    let left: Vec<String> = blocked.iter().map(|one| one.task.to_string()).collect();
-    if left.is_empty() {
+    let blocked_names: Vec<String> = blocked.iter().map(|one| one.task.to_string()).collect();
+    if blocked_names.is_empty() {
         state.info(name, "Drained", "no tasks left to migrate")
     } else {
-        state.warn(name, "NotDrained", format!("drain is blocked by {}", left.join(", ")))
+        state.warn(name, "NotDrained", format!("drain is blocked by {}", blocked_names.join(", ")))
     }
 
     state.edit_node(name, |node| {

@@ -11,6 +11,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 use crate::{backups, floating_ips};
 
+/// Creates or updates an object. An update keeps the object's status.
 pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult {
     Refusal::check_violations(definition.violations())?;
     if let Some(SecretId { name, .. }) = definition.secret().filter(|id| state.secret(id).is_none())
@@ -39,6 +40,7 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
     state.put_object(object);
     state.info(&key, &format!("{change:?}"), format!("{key} was applied"));
 
+    // A new namespace must not show the events and migrations of an earlier one of the same name.
     if change == WorkloadChange::Created
         && let Some(("namespace", name)) = key.split_once('/')
     {

@@ -12,44 +12,49 @@ use crate::command::NodeReport;
 use crate::outcome::{OpResult, Reply};
 use crate::state::{State, has_stopped};
 
-pub(super) fn apply(state: &mut State, all: &NodeReport) -> OpResult {
-    let node = &all.node;
-    nodes::check_session(state, node, all.session)?;
-    for dir in all.discarded_volumes.iter() {
+/// Applies each part of a node's report. The whole report is refused unless it comes from the
+/// node's current session.
+pub(super) fn apply(state: &mut State, node_report: &NodeReport) -> OpResult {
+    let node = &node_report.node;
+    nodes::check_session(state, node, node_report.session)?;
+    for dir in node_report.discarded_volumes.iter() {
         state.volume_discarded(node, dir);
     }
 
-    volume_replicas::apply_reports(state, node, &all.replicas);
-    for now in all.disk_pressure.iter() {
-        nodes::record_disk_pressure(state, node, *now);
+    volume_replicas::apply_reports(state, node, &node_report.replicas);
+    for has_pressure in node_report.disk_pressure.iter() {
+        nodes::record_disk_pressure(state, node, *has_pressure);
     }
 
-    if let Some(failures) = &all.failures {
+    if let Some(failures) = &node_report.failures {
         nodes::record_faults(state, node, failures);
     }
-    if all.all_checkpoints {
-        checkpoints::forget_unreported(state, node, &all.checkpoints);
+    // Only a complete list of the node's checkpoint files shows which ones it no longer has.
+    if node_report.all_checkpoints {
+        checkpoints::forget_unreported(state, node, &node_report.checkpoints);
     }
 
-    for report in all.tasks.iter() {
+    for report in node_report.tasks.iter() {
         observe(state, node, report);
     }
 
-    for report in all.migrations.iter() {
+    for report in node_report.migrations.iter() {
         progress(state, node, report);
     }
 
-    for report in all.images.iter() {
+    for report in node_report.images.iter() {
         images::apply_report(state, node, report);
     }
 
-    for report in all.checkpoints.iter() {
+    for report in node_report.checkpoints.iter() {
         checkpoints::apply_report(state, node, report);
     }
 
     Ok(Reply::Done)
 }
 
+/// Stores a task's reported status, and emits an event for the most important change. Ignores a
+/// report that is stale or changes nothing.
 fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     let Some(task) = state.task(&report.task).filter(|task| is_acceptable(task, node, report))
     else {
@@ -62,11 +67,12 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
         return;
     }
 
-    // A restore that a user requested since the task started applies to the next epoch, so keep it
-    // pending.
+    // A pending restore is complete once the task runs. But if the task is to stop, a user has
+    // requested the restore since the task started, and it stays pending for the next epoch.
     let is_running = new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
-    let restored = if is_running { task.restore.clone() } else { None };
+    let restored_from = if is_running { task.restore.clone() } else { None };
 
+    // A container, such as a sidecar, can restart without a change of the task's phase.
     let has_restarted_in_place = old.phase == new.phase && old.restarts < new.restarts;
     if has_restarted_in_place && let Some((name, code)) = last_container_exit(&new) {
         let message = format!("restarting container {name} on {node}: it exited with code {code}");
@@ -83,13 +89,13 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
 
     state.edit_task(&report.task, |task| {
         task.observed = new;
-        if restored.is_some() {
+        if restored_from.is_some() {
             task.restore = None;
         }
     });
 
     volumes::observe(state, &report.task);
-    if let Some(name) = restored {
+    if let Some(name) = restored_from {
         let message = format!("from checkpoint {name}");
         state.info(&report.task, "Restored", message);
     }
@@ -130,8 +136,8 @@ pub(super) fn is_redundant(state: &State, node: &NodeName, report: &TaskReport) 
 /// Whether a task status report comes from the node that owns the task, at its current fencing
 /// epoch, and has a valid phase.
 fn is_acceptable(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
-    let current = task.node.as_ref() == Some(node) && task.epoch == report.epoch;
-    let possible = match report.phase {
+    let is_from_owner = task.node.as_ref() == Some(node) && task.epoch == report.epoch;
+    let is_valid_phase = match report.phase {
         // `Stopped` releases ownership, so accept it only if a stop was requested.
         TaskPhase::Stopped => task.desired == DesiredState::Stop,
         // A stop that is already in the log wins: the task will be rescheduled, so it must not
@@ -146,9 +152,11 @@ fn is_acceptable(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
         | TaskPhase::Failed => true,
     };
 
-    // An exited task can only be removed, because its capacity may have been reassigned.
-    let is_removed = (task.observed.phase, report.phase) == (TaskPhase::Exited, TaskPhase::Stopped);
-    current && possible && (!has_stopped(task) || is_removed)
+    // A task that has stopped or exited must not come back to life, because its capacity may have
+    // been reassigned. The only step left is from `Exited` to `Stopped`.
+    let stops_after_exit =
+        (task.observed.phase, report.phase) == (TaskPhase::Exited, TaskPhase::Stopped);
+    is_from_owner && is_valid_phase && (!has_stopped(task) || stops_after_exit)
 }
 
 fn record_phase_event(state: &mut State, node: &NodeName, report: &TaskReport) {

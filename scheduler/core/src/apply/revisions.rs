@@ -21,9 +21,11 @@ pub(super) fn put_revision(
         0
     };
 
+    // A workload that wants no tasks has nothing to roll out.
     let rollout = rollout(state, old, origin).filter(|_| new.wanted() > 0);
     let rollout = rollout.map(|rollout| Rollout { surge, ..rollout });
     let mut new = Workload { rollout, ..new };
+    // The history starts with the first update, so the original revision isn't in it yet.
     if new.revisions.is_empty() {
         add_to_history(
             &mut new,
@@ -37,6 +39,7 @@ pub(super) fn put_revision(
     let record = revision_of(&new, origin, state.clock_ms());
     add_to_history(&mut new, revision, record);
     state.put_workload(new);
+    // A restart has the same template, but is meant to replace the tasks.
     if origin != RevisionOrigin::Restart {
         adopt_matching_tasks(state, &name, revision);
     }
@@ -46,9 +49,11 @@ pub(super) fn put_revision(
 /// nothing to disrupt. The rollback target is the last revision that worked; a rollback has no
 /// rollback target itself.
 fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Rollout> {
-    let mut from = if matches!(origin, RevisionOrigin::Rollback { .. }) {
+    let mut rollback_target = if matches!(origin, RevisionOrigin::Rollback { .. }) {
         None
     } else if let Some(unfinished) = old.rollout {
+        // The old revision was still being rolled out, so the target of that rollout stays. If it
+        // had none, the old revision becomes the target, unless it has failed.
         let has_failed =
             old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
         if has_failed { unfinished.from } else { unfinished.from.or(Some(old.revision)) }
@@ -58,13 +63,14 @@ fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Roll
         return None;
     };
 
+    // If an undo to the rollback target fails, rolling back to that same revision wouldn't help.
     if let RevisionOrigin::Undo { to } = origin
-        && from == Some(to)
+        && rollback_target == Some(to)
     {
-        from = None;
+        rollback_target = None;
     }
 
-    Some(Rollout { from, since_ms: state.clock_ms(), paused: false, surge: 0 })
+    Some(Rollout { from: rollback_target, since_ms: state.clock_ms(), paused: false, surge: 0 })
 }
 
 /// Whether a task of the workload's current revision has been ready.

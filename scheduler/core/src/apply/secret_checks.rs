@@ -43,11 +43,12 @@ pub(super) fn warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<St
     exposures(new).into_iter().filter(|warning| !previous.contains(warning)).collect()
 }
 
+/// Returns a warning for each way in which a spec leaves a secret value unencrypted.
 fn exposures(spec: &WorkloadSpec) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut warnings = Vec::new();
     for variable in spec.template.containers.iter().flat_map(|container| &container.env) {
         if is_plain_password(variable) {
-            found.push(format!(
+            warnings.push(format!(
                 "{} looks like a password and is stored in plain text; use `secret: NAME/KEY` to \
                  encrypt it (see `clusterctl secret --help`)",
                 variable.name
@@ -58,14 +59,14 @@ fn exposures(spec: &WorkloadSpec) -> Vec<String> {
     if spec.checkpoint.is_some()
         && spec.template.sources().any(|source| source.id.kind == SecretKind::Secret)
     {
-        found.push(
+        warnings.push(
             "checkpoints contain the secrets in the task's memory unencrypted, and are copied to \
              other nodes"
                 .into(),
         );
     }
 
-    found
+    warnings
 }
 
 fn is_plain_password(variable: &EnvVar) -> bool {

@@ -39,11 +39,12 @@ impl SecretChange<'_> {
     }
 }
 
+/// Creates, replaces or merges into a secret, and propagates a change to the workloads that use it.
 pub(super) fn put(state: &mut State, request: &SecretWrite) -> OpResult {
     let SecretWrite { id, values: given, mode, deferred, project } = request;
-    let known = state.secret(id).map(|secret| secret.values.clone());
-    let exists = known.is_some();
-    let old = known.unwrap_or_default();
+    let stored = state.secret(id).map(|secret| secret.values.clone());
+    let exists = stored.is_some();
+    let old = stored.unwrap_or_default();
 
     let mut new = match mode {
         PutMode::Create if exists => return Err(Refusal::SecretExists { id: id.clone() }),
@@ -52,9 +53,10 @@ pub(super) fn put(state: &mut State, request: &SecretWrite) -> OpResult {
         PutMode::Merge => old.clone(),
     };
 
+    // A value that is written again unchanged keeps the time of its last change.
     for (key, value) in given {
-        let same = old.get(key).filter(|old| old.ciphertext == value.ciphertext);
-        let changed_ms = same.map_or(state.clock_ms(), |same| same.changed_ms);
+        let unchanged = old.get(key).filter(|old| old.ciphertext == value.ciphertext);
+        let changed_ms = unchanged.map_or(state.clock_ms(), |unchanged| unchanged.changed_ms);
         new.insert(key.clone(), SealedValue { changed_ms, ..value.clone() });
     }
 
@@ -125,17 +127,21 @@ fn check_size(values: &SealedValues) -> Result<(), Refusal> {
 }
 
 /// Propagates a secret change to the workloads that use it. Returns a message for each effect.
+///
+/// A template is *pinned* to the values that its tasks get. References with `onChange: update` are
+/// pinned to the new values in place, and those with `onChange: restart` in a new revision. The
+/// `deferred` workloads get no new revision now.
 fn propagate_change(
     state: &mut State,
-    difference: &SecretChange<'_>,
+    change: &SecretChange<'_>,
     deferred: &BTreeSet<WorkloadName>,
 ) -> Vec<String> {
-    let users = state.claimants(&Claim::Secret(difference.id.clone()));
+    let users = state.claimants(&Claim::Secret(change.id.clone()));
     let users: Vec<Workload> = users.filter(|workload| !workload.deleting).cloned().collect();
     let mut effects = Vec::new();
     for workload in users {
         let name = &workload.name;
-        if state.repin(name, |template| difference.repinned(template, OnChange::Update)) {
+        if state.repin(name, |template| change.repinned(template, OnChange::Update)) {
             effects.push(format!("workload/{name} receives the updated files without a restart"));
         }
 
@@ -144,16 +150,16 @@ fn propagate_change(
             continue;
         }
 
-        let ours = workload.spec.template.sources().filter(|source| source.id == *difference.id);
-        for gone in ours.filter(|source| source.fingerprint(difference.new).is_none()) {
+        let references = workload.spec.template.sources().filter(|source| source.id == *change.id);
+        for removed in references.filter(|source| source.fingerprint(change.new).is_none()) {
             effects.push(format!(
                 "workload/{name} keeps the last value of {}, which was removed",
-                gone.reference()
+                removed.reference()
             ));
         }
 
-        let present = state.template(name, workload.revision);
-        let template = present.map(|present| difference.repinned(present, OnChange::Restart));
+        let current = state.template(name, workload.revision);
+        let template = current.map(|current| change.repinned(current, OnChange::Restart));
         effects.extend(template.and_then(|template| revise(state, &workload, template)));
     }
 

@@ -69,6 +69,8 @@ pub(super) fn put_new(
 }
 
 /// Assigns an unowned task to a node, with a new fencing epoch.
+///
+/// The plan may be outdated, so all of the task's constraints are checked again.
 pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult {
     let task = state.require_task(id)?.clone();
     let name = &id.workload;
@@ -80,6 +82,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let target = state.require_node(node)?;
     let start = start_source(state, &task, workload);
     let needs = TaskRequirements::to_start(state, id, &workload.spec, &start);
+    // If the task can't get a floating IP, the check of the constraints below refuses it.
     let floating_ip = needs.floating_ip.clone().unwrap_or_default();
     let snapshot = ClusterSnapshot::new(state);
     let constraints = Constraints::new(&snapshot, name, needs);
@@ -87,8 +90,10 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
         return Err(Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem });
     }
 
+    // Decide how the task starts.
     let restore = start.checkpoint().map(|checkpoint| checkpoint.name.clone());
-    let instead = if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
+    let fallback_reason =
+        if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
     let revision = workload.revision;
     let policy = workload.spec.node_loss();
     let lease_ms = workload.spec.lease_ms();
@@ -97,14 +102,16 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
 
     let epoch = state.epoch_grants().next(id);
     // Rescheduling after a node loss counts as a restart; after a requested stop it doesn't.
-    let lost = if task.observed.phase == TaskPhase::Unknown { task.node.clone() } else { None };
-    let restarts = if lost.is_some() { task.observed.restarts + 1 } else { 0 };
+    let lost_node =
+        if task.observed.phase == TaskPhase::Unknown { task.node.clone() } else { None };
+    let restarts = if lost_node.is_some() { task.observed.restarts + 1 } else { 0 };
     let preparing = TaskStatus {
         phase: TaskPhase::Preparing,
         restarts,
         ..TaskStatus::pending(state.clock_ms(), "")
     };
 
+    // Give the task and its volumes to the node.
     state.epoch_grants_mut().assign(id, epoch, policy, lease_ms);
     cancel_target_work(state, id);
     volumes::place(state, id, &template, (node, epoch), restore.is_some());
@@ -122,13 +129,18 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
         ..task
     });
 
-    let from = restore.map(|name| format!(", from checkpoint {name}")).unwrap_or_default();
-    state.info(id, "Placed", format!("on {node}, epoch {epoch}, revision {revision}{from}"));
-    if let Some(lost) = lost {
-        state.warn(id, "Rescheduled", format!("restarting the task because {lost} is lost"));
+    let checkpoint_note =
+        restore.map(|name| format!(", from checkpoint {name}")).unwrap_or_default();
+    state.info(
+        id,
+        "Placed",
+        format!("on {node}, epoch {epoch}, revision {revision}{checkpoint_note}"),
+    );
+    if let Some(lost_node) = lost_node {
+        state.warn(id, "Rescheduled", format!("restarting the task because {lost_node} is lost"));
     }
 
-    if let Some(why) = instead {
+    if let Some(why) = fallback_reason {
         state.warn(
             id,
             "NotRestored",

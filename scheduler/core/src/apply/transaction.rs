@@ -16,20 +16,21 @@ use crate::refusal::Refusal;
 use crate::state::{Claim, State};
 
 /// Applies all steps, also those after a refused one, so that the user learns of all problems at
-/// once. `state` is admission's draft, which a refusal discards.
+/// once. That is safe because `state` is a copy, which the caller discards after a refusal.
 pub(super) fn apply(state: &mut State, steps: &[Op]) -> OpResult {
+    // A step may refer to a workload that a later step applies.
     state.set_upcoming(steps.iter().filter_map(Op::applied_workload).cloned().collect());
 
     let mut replies = Vec::new();
     let mut refusals = Vec::new();
     let mut rewrites = Rewrites::default();
     for (index, step) in steps.iter().enumerate() {
-        let earlier_changes = state.changes().len();
+        let first_new_change = state.changes().len();
         match apply_op(state, step) {
             Ok(reply) => replies.push(reply),
             Err(refusal) => refusals.push((index, refusal)),
         }
-        rewrites.count(state, &state.changes()[earlier_changes..])?;
+        rewrites.count(state, &state.changes()[first_new_change..])?;
     }
 
     state.set_upcoming(BTreeSet::new());

@@ -65,13 +65,17 @@ fn delete_token(state: &mut State, id: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), TrustError> {
-    let token = state.trust().tokens.get(id).filter(|token| token.expires_ms > state.clock_ms());
+/// Lets a machine with the key `key` join as `node`, with the join token `token_id`. Uses the token
+/// up, unless it is reusable.
+fn join(state: &mut State, token_id: &str, node: &NodeName, key: &str) -> Result<(), TrustError> {
+    let token =
+        state.trust().tokens.get(token_id).filter(|token| token.expires_ms > state.clock_ms());
     let mut token = token.ok_or(TrustError::UnknownToken)?.clone();
     check_not_revoked(state, node, key)?;
 
-    let has_key = state.trust().nodes.get(node).is_some_and(|own| own.key == key);
-    // A removed scheduler must not get a later cluster key.
+    let has_key = state.trust().nodes.get(node).is_some_and(|enrollment| enrollment.key == key);
+    // The machine that has used a token may repeat its request. A scheduler that has been removed
+    // since may not, because it must not get a later cluster key.
     let is_removed =
         |used: &Joined| used.scheduler_id.is_some_and(|id| state.members().removed().contains(&id));
     match (&token.used_by, &token.node) {
@@ -81,14 +85,14 @@ fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), T
             return Ok(());
         }
         (Some(used), _) => return Err(TrustError::TokenUsed { node: used.node.clone() }),
-        (None, Some(only)) if only != node => {
-            return Err(TrustError::OtherName { node: only.clone() });
+        (None, Some(allowed_name)) if allowed_name != node => {
+            return Err(TrustError::OtherName { node: allowed_name.clone() });
         }
         (None, _) if state.trust().is_enrolled(node, key) => {}
         (None, _) => enroll(state, &token, node, key)?,
     }
 
-    state.info(node, "Joined", format!("joined with token {id}"));
+    state.info(node, "Joined", format!("joined with token {token_id}"));
     if token.kind != JoinTokenKind::Reusable {
         let scheduler_id = if token.kind == JoinTokenKind::Scheduler {
             Some(next_scheduler_id(state))
@@ -96,27 +100,32 @@ fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), T
             None
         };
         token.used_by = Some(Joined { node: node.clone(), key: key.into(), scheduler_id });
-        state.trust_mut().tokens.insert(id.into(), token);
+        state.trust_mut().tokens.insert(token_id.into(), token);
     }
 
     Ok(())
 }
 
-/// Whoever takes a node's name gets its tasks and their secrets, so that takes a token for this
-/// name.
+/// Records `key` as the key of `node`, and revokes the key that the node had before.
+///
+/// Whoever takes a node's name gets its tasks and their secrets. So a name that is taken requires a
+/// token that was created for this name, and the name of a working node is refused even then.
 fn enroll(
     state: &mut State,
     token: &JoinToken,
     node: &NodeName,
     key: &str,
 ) -> Result<(), TrustError> {
-    let other = state.trust().nodes.get(node).filter(|other| other.key != key);
-    if other.is_some_and(|other| other.idle_since_ms.is_none()) && state.is_ready(node) {
+    let other_holder = state.trust().nodes.get(node).filter(|holder| holder.key != key);
+    if other_holder.is_some_and(|holder| holder.idle_since_ms.is_none()) && state.is_ready(node) {
         return Err(TrustError::NameInUse { node: node.clone() });
     }
 
-    let is_repeated = other.is_none() && state.trust().nodes.contains_key(node);
-    let is_taken = other.is_some_and(|other| other.claims.is_none())
+    // The name is taken if a machine with another key has joined and has yet to connect, which is
+    // when it makes its first claims. It is also taken if the node exists, unless this same key is
+    // joining again.
+    let is_repeated = other_holder.is_none() && state.trust().nodes.contains_key(node);
+    let is_taken = other_holder.is_some_and(|holder| holder.claims.is_none())
         || (state.node(node).is_some() && !is_repeated);
     if is_taken && token.node.is_none() {
         return Err(TrustError::NameKnown { node: node.clone() });
@@ -140,8 +149,11 @@ fn next_scheduler_id(state: &mut State) -> u64 {
     id
 }
 
+/// Records the labels, addresses and capacity that a connecting node claims to have. Its first
+/// claims are allowed. Later ones that go beyond them cause a warning, and need a user's approval.
+///
 /// A key that hasn't joined was certified by somebody who has the cluster key, or has joined after
-/// the backup that the cluster was restored from. Its first claims are allowed.
+/// the backup that the cluster was restored from. Its first claims are allowed too.
 fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Result<(), TrustError> {
     check_not_revoked(state, node, key)?;
     let old = state.trust().nodes.get(node).cloned();
@@ -154,22 +166,25 @@ fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Resu
     }
 
     let old = old.filter(|old| old.key == key);
-    let before = old.as_ref().and_then(Enrollment::unapproved);
-    let (labels, machine) = match old {
+    let unapproved_before = old.as_ref().and_then(Enrollment::unapproved);
+    let (allowed_labels, allowed_machine) = match old {
         Some(old) => (old.labels, old.machine),
         None => (claims.labels.clone(), None),
     };
-    let machine = machine.or_else(|| Some(claims.machine.clone()));
+    let allowed_machine = allowed_machine.or_else(|| Some(claims.machine.clone()));
 
     let new = Enrollment {
         key: key.into(),
-        labels,
-        machine,
+        labels: allowed_labels,
+        machine: allowed_machine,
         claims: Some(claims.clone()),
         idle_since_ms: None,
     };
 
-    if let Some(claims) = new.unapproved().filter(|now| before.as_ref() != Some(now)) {
+    // Warn once, not each time that the node connects with the same claims.
+    if let Some(claims) =
+        new.unapproved().filter(|unapproved| unapproved_before.as_ref() != Some(unapproved))
+    {
         let claims = claims.text;
         state.warn(
             node,
@@ -190,13 +205,18 @@ fn check_not_revoked(state: &State, node: &NodeName, key: &str) -> Result<(), Tr
     }
 }
 
+/// Allows what a node claims. `claims` is what the user has reviewed, so the approval is refused if
+/// the node has claimed something else since.
 fn approve(state: &mut State, name: &NodeName, claims: Option<&Claims>) -> Result<(), Refusal> {
     let old = require(state, name)?.clone();
     if old.claims.as_ref() != claims {
         return Err(TrustError::ClaimsChanged { node: name.clone() }.into());
     }
 
-    let Some((claims, text)) = claims.zip(old.unapproved().map(|found| found.text)) else {
+    // There is nothing to do if all claims are allowed already.
+    let Some((claims, description)) =
+        claims.zip(old.unapproved().map(|unapproved| unapproved.text))
+    else {
         return Ok(());
     };
     let Claims { labels, machine } = claims.clone();
@@ -212,7 +232,7 @@ fn approve(state: &mut State, name: &NodeName, claims: Option<&Claims>) -> Resul
         daemons::reassign_slots(state);
     }
 
-    state.info(name, "Approved", text);
+    state.info(name, "Approved", description);
     Ok(())
 }
 

@@ -34,6 +34,8 @@ pub fn plan_record_volumes(
     (!volumes.is_empty()).then(|| Op::RecordVolumes { node: node.clone(), volumes })
 }
 
+/// Records those of a node's `volumes` that the state doesn't know, as detached volumes, each with
+/// a warning.
 pub(super) fn record(
     state: &mut State,
     node: &NodeName,
@@ -42,15 +44,17 @@ pub(super) fn record(
     state.require_node(node)?;
     // Volumes of a slot that arrived on the node together form one consistency group and share a
     // number.
-    let mut numbers = BTreeMap::new();
+    let mut number_by_group = BTreeMap::new();
     for (dir, StoredVolume { size_bytes, modified_ms }) in unknown(state, node, volumes) {
-        let Some(first) = dir.first_id() else { continue };
+        let Some(original_id) = dir.first_id() else { continue };
+        // The part after `@` names the placement or migration that brought the copy to the node.
         let arrival = dir.as_str().rsplit('@').next().unwrap_or_default().to_owned();
-        let number = *numbers
-            .entry((first.task.clone(), arrival))
-            .or_insert_with(|| free_number(state, &first.task));
-        let id = Some(first.detached(number)).filter(|id| state.volume(id).is_none());
-        let id = id.unwrap_or_else(|| first.detached(free_number(state, &first.task)));
+        let number = *number_by_group
+            .entry((original_id.task.clone(), arrival))
+            .or_insert_with(|| free_number(state, &original_id.task));
+        // If the group's number is taken for this volume's name, the volume gets one of its own.
+        let id = Some(original_id.detached(number)).filter(|id| state.volume(id).is_none());
+        let id = id.unwrap_or_else(|| original_id.detached(free_number(state, &original_id.task)));
 
         // The write time helps the user tell a volume from its replica. Clamp it so that a
         // malicious node can't make it unprintable.
@@ -58,7 +62,7 @@ pub(super) fn record(
         let written = humantime::format_rfc3339_millis(written);
         let message = format!(
             "found an unknown volume or replica on {node}, last written at {written}; check its \
-             contents before running `clusterctl volume attach {id:#} {first:#}`"
+             contents before running `clusterctl volume attach {id:#} {original_id:#}`"
         );
         state.warn(&id, "Found", message);
 

@@ -34,19 +34,25 @@ pub(super) fn fail(
     failure: &TaskFailure,
 ) -> OpResult {
     let mut workload = active_rollout(state, name, revision)?;
-    if let Some(known) = workload.revisions.get_mut(&revision) {
-        known.failure = Some(failure.clone());
+    if let Some(record) = workload.revisions.get_mut(&revision) {
+        record.failure = Some(failure.clone());
     }
-    let what = format!("revision {revision} failed: {}: {}", failure.task, failure.reason);
+    let failure_message =
+        format!("revision {revision} failed: {}: {}", failure.task, failure.reason);
     let Some((to, template)) = rollback_target(state, &workload, revision) else {
-        return Ok(stop_update(state, workload, what));
+        return Ok(stop_update(state, workload, failure_message));
     };
 
+    // The namespace's policy or quota may forbid the rollback, so try it on a copy of the state.
     let mut draft = state.clone();
-    draft.warn(name, "RolledBack", format!("{what}; rolling back to revision {to}"));
+    draft.warn(name, "RolledBack", format!("{failure_message}; rolling back to revision {to}"));
     roll_back(&mut draft, &workload, (to, template), RevisionOrigin::Rollback { to });
     if let Err(refusal) = check_rollback(state, &draft, name) {
-        return Ok(stop_update(state, workload, format!("{what}; can't roll back: {refusal}")));
+        return Ok(stop_update(
+            state,
+            workload,
+            format!("{failure_message}; can't roll back: {refusal}"),
+        ));
     }
 
     *state = draft;
@@ -86,9 +92,11 @@ fn stop_update(state: &mut State, workload: Workload, message: String) -> Reply 
 /// didn't fail.
 pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> OpResult {
     let old = editable(state, name)?;
-    let present = old.revisions.get(&old.revision).map(|known| known.origin);
-    let to = match (to, present) {
+    let current_origin = old.revisions.get(&old.revision).map(|known| known.origin);
+    let to = match (to, current_origin) {
         (Some(to), _) => to,
+        // The failed update has been undone automatically. Going back further takes an explicit
+        // revision.
         (None, Some(RevisionOrigin::Rollback { to })) => {
             return Err(Refusal::AlreadyRolledBack { name: name.clone(), to });
         }
@@ -118,12 +126,14 @@ fn roll_back(
     origin: RevisionOrigin,
 ) {
     let revision = old.revision + 1;
+    // The new revision keeps the `pinned` template, with its image digests and secret values. The
+    // spec shows what the user wrote, so it gets the image names from the revision's record.
     let mut template = pinned.without_pins();
-    if let Some(known) = old.revisions.get(&to) {
+    if let Some(record) = old.revisions.get(&to) {
         for container in &mut template.containers {
             container
                 .image
-                .clone_from(known.secondary_images.get(&container.name).unwrap_or(&known.image));
+                .clone_from(record.secondary_images.get(&container.name).unwrap_or(&record.image));
         }
     }
 

@@ -8,6 +8,7 @@ use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
 
+/// Adds a token to a user. Expired tokens are dropped first, so they don't count toward the limit.
 pub(super) fn create_token(state: &mut State, new: &NewToken) -> OpResult {
     let mut user = require(state, &new.user)?;
     let now_ms = state.clock_ms();
@@ -52,16 +53,21 @@ pub(super) fn renew_token(state: &mut State, name: &str, id: &str) -> OpResult {
     Ok(Reply::Done)
 }
 
+/// Revokes a user's token, unless no admin could log in afterwards.
 pub(super) fn delete_token(state: &mut State, name: &str, id: &str) -> OpResult {
     let mut user = require(state, name)?;
     user.status
         .remove(id)
         .ok_or_else(|| Refusal::UnknownObject { key: format!("token/{id} of user {name}") })?;
 
-    let admins: Vec<_> =
-        state.objects().values().filter(|one| is_usable_admin(one, state.clock_ms())).collect();
-    let was_last = matches!(admins[..], [only] if only.definition == user.definition);
-    if was_last && !is_usable_admin(&user, state.clock_ms()) {
+    // `user` is a copy, so the state still has the token.
+    let admins: Vec<_> = state
+        .objects()
+        .values()
+        .filter(|object| is_usable_admin(object, state.clock_ms()))
+        .collect();
+    let was_only_admin = matches!(admins[..], [only] if only.definition == user.definition);
+    if was_only_admin && !is_usable_admin(&user, state.clock_ms()) {
         return Err(Refusal::invalid(
             "id",
             format!(

@@ -72,6 +72,9 @@ pub(super) fn keep_superseded(
     give_up(state, volume, node, dir, may_return);
 }
 
+/// Turns the copy of a volume in `dir` on `node` into a base, or else discards it. It is kept if
+/// the volume is migrating to that node, or `may_return` there. A detached volume has no task to
+/// migrate with, so its copy is always discarded.
 fn give_up(
     state: &mut State,
     volume: &mut Volume,

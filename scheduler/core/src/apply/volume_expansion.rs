@@ -57,12 +57,13 @@ pub(super) fn check(
     workload: &Workload,
     template: &Template,
 ) -> Result<(), Refusal> {
-    let mut promised: BTreeMap<NodeName, u64> = BTreeMap::new();
+    // The volumes on one node compete for its free space, so their growth is added up.
+    let mut growth_by_node: BTreeMap<NodeName, u64> = BTreeMap::new();
     let mut violations = Vec::new();
     for Expansion { volume, wanted, field } in expansions(state, workload, template) {
-        let more = wanted.reserved_bytes().saturating_sub(volume.reserved_bytes);
-        let on_node = promised.entry(volume.node.clone()).or_default();
-        *on_node = on_node.saturating_add(more);
+        let growth = wanted.reserved_bytes().saturating_sub(volume.reserved_bytes);
+        let node_growth = growth_by_node.entry(volume.node.clone()).or_default();
+        *node_growth = node_growth.saturating_add(growth);
 
         let free = state.node(&volume.node).map_or(u64::MAX, |node| state.free(node).disk_bytes);
         let is_migrating = |m: &&Migration| m.task == volume.id.task && m.is_undecided();
@@ -72,16 +73,16 @@ pub(super) fn check(
                  has finished",
                 volume.id, migration.id
             )
-        } else if *on_node > free {
+        } else if *node_growth > free {
             // Round down to whole MiB for readability.
-            let more = MemoryBytes(more);
+            let growth = MemoryBytes(growth);
             let free = MemoryBytes(free >> 20 << 20);
             let id = &volume.id;
             let node = &volume.node;
             let task = &volume.id.task;
             format!(
-                "volume {id} needs {more} more, but {node} has only {free} free; try `clusterctl \
-                 migrate {task:#}` to move it to a node with more space"
+                "volume {id} needs {growth} more, but {node} has only {free} free; try \
+                 `clusterctl migrate {task:#}` to move it to a node with more space"
             )
         } else {
             continue;

@@ -23,12 +23,12 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
         return Err(stale(format!("volume {id} can be replicated to {node}")));
     }
 
-    let suits = group.suits(state.require_node(node)?);
+    let task_could_start = group.suits(state.require_node(node)?);
     for volume in group.to_vec() {
         retarget(state, volume, node);
     }
 
-    if !suits {
+    if !task_could_start {
         let message = format!(
             "the task couldn't start on {node}, so it can't fail over; the replica moves once a \
              suitable node is schedulable"
@@ -39,18 +39,21 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
     Ok(Reply::Done)
 }
 
+/// Makes `node` the place of a volume's replica, reusing a copy that is already there. One complete
+/// replica on another node is kept as the retired replica, until the new one is complete too.
 fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
-    let (there, elsewhere): (Vec<_>, Vec<_>) =
-        volume.replicas().cloned().partition(|one| one.node == *node);
+    let (on_target, elsewhere): (Vec<_>, Vec<_>) =
+        volume.replicas().cloned().partition(|replica| replica.node == *node);
     let mut retired_replica = None;
     for replica in elsewhere {
+        // A replica is complete once it has the time of a snapshot.
         match replica.at_ms {
             Some(_) if retired_replica.is_none() => retired_replica = Some(replica),
             Some(_) | None => keep_or_discard(state, &mut volume, replica.node, replica.dir),
         }
     }
 
-    let copy = there.into_iter().next().unwrap_or_else(|| {
+    let new_replica = on_target.into_iter().next().unwrap_or_else(|| {
         state.info(&volume.id, "Replicating", format!("creating a replica on {node}"));
         let dir = volume_bases::take(&mut volume, node)
             .unwrap_or_else(|| volume.dir.for_replica(unique_entry(state)));
@@ -58,7 +61,7 @@ fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
     });
 
     state.put_volume(Volume {
-        replica: Some(copy),
+        replica: Some(new_replica),
         retired_replica,
         replication_error: None,
         ..volume
@@ -126,20 +129,26 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
 
         let mut volumes = state.volumes().records().values();
         let found = volumes.find_map(|volume| {
-            Some((volume, volume.replica.as_ref().filter(|copy| copy.dir == *dir)?))
+            Some((volume, volume.replica.as_ref().filter(|replica| replica.dir == *dir)?))
         });
-        let Some((volume, copy)) = found else { continue };
+        let Some((volume, replica)) = found else { continue };
 
+        // Only the replica's node may report a stored snapshot, and only the volume's node a
+        // failure.
         match outcome {
-            ReplicationOutcome::Stored { at_ms, idle_generation } if copy.node == *node => {
+            ReplicationOutcome::Stored { at_ms, idle_generation } if replica.node == *node => {
+                // The replica has every write if the volume was idle during the snapshot, and no
+                // task has been placed with it since, which would have raised its generation.
                 let in_sync = *idle_generation == Some(volume.generation);
-                if in_sync || (copy.at_ms < Some(*at_ms) && !copy.in_sync) {
+                // A repeated report must not take the replica back to an older snapshot. `None`,
+                // for no snapshot yet, is less than any time.
+                if in_sync || (replica.at_ms < Some(*at_ms) && !replica.in_sync) {
                     let volume = volume.clone();
-                    let copy = VolumeReplica { at_ms: Some(*at_ms), in_sync, ..copy.clone() };
-                    store(state, volume, copy);
+                    let replica = VolumeReplica { at_ms: Some(*at_ms), in_sync, ..replica.clone() };
+                    store(state, volume, replica);
                 }
             }
-            ReplicationOutcome::Failed { reason } if volume.node == *node && !copy.in_sync => {
+            ReplicationOutcome::Failed { reason } if volume.node == *node && !replica.in_sync => {
                 let volume = volume.clone();
                 set_error(state, volume, reason);
             }

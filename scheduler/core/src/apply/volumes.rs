@@ -106,22 +106,25 @@ pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
 /// Stores the records of one task's volumes without their replicas. The replica of a volume on an
 /// unreachable node may be the only remaining data, so it is kept as a separate volume.
 pub(super) fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
+    // Replicas with the same node and snapshot time are consistent with each other, so they are
+    // grouped, and get the same number.
     let mut rescued: BTreeMap<(NodeName, u64), Vec<Volume>> = BTreeMap::new();
     for mut volume in volumes {
         let is_lost = !state.is_ready(&volume.node);
         let replicas = [&mut volume.replica, &mut volume.retired_replica];
-        let kept = replicas.map(|replica| replica.take_if(|one| is_lost && one.at_ms.is_some()));
-        for replica in kept.into_iter().flatten() {
+        let complete_replicas =
+            replicas.map(|replica| replica.take_if(|replica| is_lost && replica.at_ms.is_some()));
+        for replica in complete_replicas.into_iter().flatten() {
             let at_ms = replica.at_ms.unwrap_or_default();
-            let own = Volume::new(
+            let separate = Volume::new(
                 volume.id.clone(),
                 replica.node.clone(),
                 replica.dir,
                 volume.size_bytes,
                 at_ms,
             );
-            let own = Volume { used: true, reserved_bytes: volume.reserved_bytes, ..own };
-            rescued.entry((replica.node, at_ms)).or_default().push(own);
+            let separate = Volume { used: true, reserved_bytes: volume.reserved_bytes, ..separate };
+            rescued.entry((replica.node, at_ms)).or_default().push(separate);
         }
 
         let volume = discard_copies(state, volume);
@@ -239,28 +242,33 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
 
     // The node may have returned the directories of an earlier attempt of the same request. They
     // may also be recorded as found volumes, if its agent has reconnected since it stored them.
-    let recorded_as = |one: &ImportedVolume| {
-        state.volumes().records().values().find(|known| known.dir == one.dir)
+    let existing_record = |volume: &ImportedVolume| {
+        state.volumes().records().values().find(|known| known.dir == volume.dir)
     };
-    let recorded = imported.iter().find_map(recorded_as);
+    let recorded = imported.iter().find_map(existing_record);
     let recorded_number = recorded.and_then(|known| known.id.number()?.parse::<u32>().ok());
-    let new: Vec<_> = imported.iter().filter(|one| recorded_as(one).is_none()).collect();
+    let unrecorded: Vec<_> =
+        imported.iter().filter(|volume| existing_record(volume).is_none()).collect();
 
-    let taken = known_dirs(state, node);
-    if new.iter().any(|one| taken.contains(&one.dir)) {
+    // A directory that is known, but not as a volume, has become a copy or is about to be removed.
+    let dirs_in_use = known_dirs(state, node);
+    if unrecorded.iter().any(|volume| dirs_in_use.contains(&volume.dir)) {
         return Err(stale("the imported volumes haven't been deleted or moved".into()));
     }
 
-    let conflicts = imported.iter().any(|one| is_taken(state, slot, &one.id, node));
-    let is_vacant =
-        |number: &u32| new.iter().all(|one| state.volume(&one.id.detached(*number)).is_none());
-    let number = if !conflicts && new.len() == imported.len() {
+    let has_conflict = imported.iter().any(|volume| is_taken(state, slot, &volume.id, node));
+    let is_unused_number = |number: &u32| {
+        unrecorded.iter().all(|volume| state.volume(&volume.id.detached(*number)).is_none())
+    };
+    // `None` keeps the requested names. Otherwise the volumes are detached under one number, if
+    // possible that of the ones which are already recorded.
+    let number = if !has_conflict && unrecorded.len() == imported.len() {
         None
     } else {
-        Some(recorded_number.filter(is_vacant).unwrap_or_else(|| free_number(state, slot)))
+        Some(recorded_number.filter(is_unused_number).unwrap_or_else(|| free_number(state, slot)))
     };
 
-    for ImportedVolume { id, dir, size_bytes } in new {
+    for ImportedVolume { id, dir, size_bytes } in unrecorded {
         let id = number.map_or_else(|| id.clone(), |number| id.detached(number));
         state.info(&id, "Imported", format!("volume imported on {node}"));
         let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
@@ -307,11 +315,11 @@ pub(super) fn discard_import(state: &mut State, node: &NodeName, dirs: &[VolumeD
 pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResult {
     check_within("to", &to.to_string(), id.task.namespace())?;
     let group = existing_group(state, id)?;
-    let is_whole = id.is_detached() && id.base_name() == to.name;
+    let attaches_group = id.is_detached() && id.base_name() == to.name;
     // Each volume with its new name.
     let mut swaps = Vec::new();
     for volume in group.volumes() {
-        if is_whole {
+        if attaches_group {
             let name = volume.id.base_name().to_owned();
             swaps.push((volume.clone(), VolumeId { task: to.task.clone(), name }));
         } else if volume.id == *id {
@@ -326,13 +334,14 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
     let mut replaced = Vec::new();
     for (volume, to) in swaps {
         state.remove_volume(&volume.id);
-        if let Some(present) = state.volume(&to) {
-            replaced.push(Volume { id: volume.id.clone(), ..present.clone() });
+        if let Some(current) = state.volume(&to) {
+            replaced.push(Volume { id: volume.id.clone(), ..current.clone() });
         }
         state.info(&to, "Attached", format!("attached from {}", volume.id));
         state.put_volume(Volume { id: to, ..volume });
     }
 
+    // The replaced volumes take the old names. If those are detached, they aren't replicated.
     if id.is_detached() {
         put_without_replicas(state, replaced);
     } else {
@@ -348,10 +357,10 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
 /// volumes on two nodes.
 fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refusal> {
     for (volume, to) in swaps {
-        let present = state.volume(to);
-        for used in present.into_iter().chain([volume]) {
-            if let Some(task) = state.user_of_volume(used) {
-                return Err(Refusal::VolumeInUse { id: used.id.clone(), task: task.clone() });
+        let replaced = state.volume(to);
+        for affected in replaced.into_iter().chain([volume]) {
+            if let Some(task) = state.user_of_volume(affected) {
+                return Err(Refusal::VolumeInUse { id: affected.id.clone(), task: task.clone() });
             }
         }
 
@@ -364,10 +373,11 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
         }
 
         check_same_node(state, swaps, volume, &to.task)?;
-        if let Some(present) = present
+        // In a swap between two tasks, the replaced volume goes to the other task.
+        if let Some(replaced) = replaced
             && !volume.id.is_detached()
         {
-            check_same_node(state, swaps, present, &volume.id.task)?;
+            check_same_node(state, swaps, replaced, &volume.id.task)?;
         }
     }
 

@@ -23,14 +23,17 @@ use crate::refusal::Refusal;
 use crate::state::State;
 use crate::{floating_ips, ingress, quota};
 
+/// Creates or updates a workload from a user's manifest. The spec is first completed with the
+/// namespace's default limits and the autoscaler's replica count, and only then compared with the
+/// stored one.
 pub(super) fn apply(
     state: &mut State,
     name: &WorkloadName,
     labels: &Labels,
     spec: &WorkloadSpec,
 ) -> OpResult {
-    let written = spec;
-    let spec = with_default_limits(state, name, written.clone());
+    let as_written = spec;
+    let spec = with_default_limits(state, name, as_written.clone());
     check_fields(name, labels, &spec)?;
 
     let spec = with_autoscaled_replicas(spec, state.workload(name));
@@ -51,7 +54,7 @@ pub(super) fn apply(
         return Ok(Reply::Workload { change: WorkloadChange::Unchanged, warnings });
     }
 
-    let warning = default_limits_warning(&old.spec, written, &spec);
+    let warning = default_limits_warning(&old.spec, as_written, &spec);
     let mut reply = update(state, old, labels.clone(), spec)?;
     if let Reply::Workload { warnings, .. } = &mut reply {
         warnings.extend(warning);
@@ -261,26 +264,29 @@ fn has_failed_or_finished(state: &State, old: &Workload) -> bool {
     failed || state.tasks_of(&old.name).any(|task| state.is_done(task))
 }
 
+/// Stores a workload's changed labels and spec. A changed template is applied to the running tasks
+/// in place if possible. Otherwise it starts a new revision, as a changed floating IP does.
 fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) -> OpResult {
-    let is_other = old.spec.template != spec.template;
-    let adjusted = is_other
+    let template_changed = old.spec.template != spec.template;
+    let updates_in_place = template_changed
         && old.spec.template.can_update_in_place(&spec.template)
         && !has_failed_or_finished(state, &old)
         && !quota::needs_new_tasks(state, &old, &spec.template);
-    let retemplated = is_other && !adjusted;
+    let replaces_tasks = template_changed && !updates_in_place;
 
-    if is_other {
+    if template_changed {
         check_feasible(state, &spec.template)?;
     }
-    if adjusted {
+    if updates_in_place {
         volume_expansion::check(state, &old, &spec.template)?;
     }
 
-    let is_readdressed = old.spec.floating_ip != spec.floating_ip;
+    let floating_ip_changed = old.spec.floating_ip != spec.floating_ip;
     let mut warnings = warnings(state, &old.name, &labels, Some(&old.spec), &spec);
 
     // A cron workload uses the new template from its next run; the active run isn't disturbed.
-    let is_new_revision = (retemplated || is_readdressed) && spec.kind != WorkloadKind::Cron;
+    let is_new_revision =
+        (replaces_tasks || floating_ip_changed) && spec.kind != WorkloadKind::Cron;
     let revision = if is_new_revision { old.revision + 1 } else { old.revision };
     let message = if is_new_revision {
         format!("revision: {revision}, {}", describe_scale(&spec))
@@ -288,17 +294,20 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
         describe_scale(&spec)
     };
 
+    // A longer lease applies to running tasks at once. A shorter one waits for their next placement
+    // or migration, because their nodes may still rely on the longer one.
     if spec.lease_ms() > old.spec.lease_ms() {
         state.lengthen_leases(&old.name, spec.lease_ms());
     }
 
-    let is_rescheduled = old.spec.cron != spec.cron;
-    let scheduled_ms = if is_rescheduled { state.clock_ms() } else { old.scheduled_ms };
+    // A new schedule counts from now, so that it starts no run for a time in the past.
+    let cron_changed = old.spec.cron != spec.cron;
+    let scheduled_ms = if cron_changed { state.clock_ms() } else { old.scheduled_ms };
     let etag = state.applied().to_string();
     let new = Workload { labels, spec, revision, etag, scheduled_ms, ..old.clone() };
     let message = format!("{message}; changed: {}", changed_fields(&old, &new).join(", "));
 
-    if adjusted {
+    if updates_in_place {
         state.update_template_in_place(&old.name, revision, &new.spec.template);
         volume_expansion::expand_all(state, &old, &new.spec.template);
     }
@@ -311,7 +320,7 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
 
     reassign_slots_of(state, &old.name);
     state.info(&old.name, "Updated", message);
-    if adjusted {
+    if updates_in_place {
         state.info(&old.name, "UpdatedInPlace", "applied the new values to the running tasks");
         warnings.extend(overcommit_warning(state, &old.name));
     }
@@ -366,6 +375,7 @@ fn check_scales(workload: &Workload) -> Result<(), Refusal> {
 }
 
 /// Collects the warnings to show the user about an accepted spec.
+/// `old` is `None` for a new workload.
 fn warnings(
     state: &State,
     name: &WorkloadName,
@@ -374,10 +384,10 @@ fn warnings(
     new: &WorkloadSpec,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
-    let replaces = old.is_some_and(|old| !old.template.can_update_in_place(&new.template));
-    let grows = old.is_none_or(|old| old.replicas < new.replicas);
-    if (replaces || grows) && new.replicas > 0 {
-        warnings.extend(capacity_warning(state, name, new, replaces));
+    let replaces_tasks = old.is_some_and(|old| !old.template.can_update_in_place(&new.template));
+    let adds_tasks = old.is_none_or(|old| old.replicas < new.replicas);
+    if (replaces_tasks || adds_tasks) && new.replicas > 0 {
+        warnings.extend(capacity_warning(state, name, new, replaces_tasks));
     }
 
     warnings.extend(rule_warnings(state, name, new));
@@ -447,43 +457,46 @@ fn volume_warnings(
     old: Option<&WorkloadSpec>,
     new: &WorkloadSpec,
 ) -> Vec<String> {
-    let before = old.map_or(0, |old| old.replicas);
+    let old_replicas = old.map_or(0, |old| old.replicas);
     let mut warnings = Vec::new();
-    if let Some(kept) = volumes_of(state, name, new.replicas..before, |_| true) {
+    // This range has the slots that a scale-down removes, and the next one those that a scale-up
+    // adds. At least one of the two is empty.
+    if let Some(kept) = volumes_of(state, name, new.replicas..old_replicas, |_| true) {
         warnings.push(format!(
             "keeping unused {kept}; run `clusterctl delete volume` to delete data you no longer \
              need"
         ));
     }
 
-    let mounted =
+    let is_mounted =
         |volume: &Volume| new.template.volumes().any(|wanted| wanted.name == volume.id.name);
-    if let Some(found) = volumes_of(state, name, before..new.replicas, mounted) {
-        warnings.push(format!("reusing existing data in {found}"));
+    if let Some(reused) = volumes_of(state, name, old_replicas..new.replicas, is_mounted) {
+        warnings.push(format!("reusing existing data in {reused}"));
     }
 
-    let changed = old.is_none_or(|old| old.template != new.template);
-    if changed
-        && let Some(left_out) = volumes_of(state, name, 0..new.replicas, |volume| !mounted(volume))
+    let template_changed = old.is_none_or(|old| old.template != new.template);
+    if template_changed
+        && let Some(unmounted) =
+            volumes_of(state, name, 0..new.replicas, |volume| !is_mounted(volume))
     {
-        warnings.push(format!("keeping {left_out}, which this template doesn't mount"));
+        warnings.push(format!("keeping {unmounted}, which this template doesn't mount"));
     }
 
     let policy_changed = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
     let is_replicated = new.template.replication().is_some();
-    if changed
+    if template_changed
         && is_replicated
-        && let Some(single) = new.template.volumes().find(|volume| volume.replicas < 2)
+        && let Some(unreplicated) = new.template.volumes().find(|volume| volume.replicas < 2)
     {
         warnings.push(format!(
             "volume {} is also replicated, because all volumes of a task form one consistency \
              group",
-            single.name
+            unreplicated.name
         ));
     }
 
-    let has_single = new.template.has_volumes() && !is_replicated;
-    if policy_changed && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
+    let has_unreplicated = new.template.has_volumes() && !is_replicated;
+    if policy_changed && has_unreplicated && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
             "with `onNodeLoss: restart`, a task whose node is lost beyond its lease restarts on \
              another node with empty volumes; its old data stays on the lost node (see \
@@ -501,13 +514,13 @@ fn volumes_of(
     state: &State,
     name: &WorkloadName,
     slots: Range<u32>,
-    is_meant: impl Fn(&Volume) -> bool,
+    matches: impl Fn(&Volume) -> bool,
 ) -> Option<String> {
     let volumes: Vec<String> = state
         .volumes()
         .of_workload(name)
         .filter(|volume| {
-            slots.contains(&volume.id.task.slot) && !volume.id.is_detached() && is_meant(volume)
+            slots.contains(&volume.id.task.slot) && !volume.id.is_detached() && matches(volume)
         })
         .map(|volume| volume.id.to_string())
         .collect();
@@ -516,7 +529,7 @@ fn volumes_of(
     match volumes.len() {
         0 => None,
         1..=3 => Some(format!("volume {named}")),
-        all => Some(format!("volumes {named} and {} more", all - 3)),
+        count => Some(format!("volumes {named} and {} more", count - 3)),
     }
 }
 

@@ -22,18 +22,24 @@ impl CheckpointAssignments {
         let keepers = keepers(state);
         let mut assignments = CheckpointAssignments::default();
         for checkpoint in state.checkpoints().values() {
-            let readers = keepers.get(&checkpoint.name);
-            let mut nodes = readers.cloned().unwrap_or_default();
+            let file_keepers = keepers.get(&checkpoint.name);
+            // Besides the nodes that keep the file, the node that takes the checkpoint may have
+            // work.
+            let mut nodes = file_keepers.cloned().unwrap_or_default();
             nodes.insert(&checkpoint.node);
 
             for node in nodes {
-                let Some(action) = action_for(checkpoint, node, readers) else { continue };
+                let Some(action) = action_for(checkpoint, node, file_keepers) else { continue };
                 let assignment = CheckpointAssignment {
                     checkpoint: checkpoint.name.clone(),
                     subject: checkpoint.subject.clone(),
                     action,
                     holders: addresses(state, checkpoint),
-                    readers: readers.into_iter().flatten().map(|name| (*name).clone()).collect(),
+                    readers: file_keepers
+                        .into_iter()
+                        .flatten()
+                        .map(|name| (*name).clone())
+                        .collect(),
                 };
 
                 let of_node = assignments.0.entry(node.clone()).or_default();

@@ -35,28 +35,35 @@ pub(super) struct Autoscaler {
 }
 
 impl Autoscaler {
+    /// Returns the commands that scale workloads now. Scaling up is immediate. Scaling down waits
+    /// until the usage has stayed low for the policy's delay, unless the workload exceeds
+    /// `maxReplicas`. A workload with zero replicas isn't autoscaled.
     pub(super) fn plan(&mut self, state: &State, loads: &ClusterLoad, now_ms: u64) -> Vec<Op> {
-        let was_low = std::mem::take(&mut self.scale_downs);
+        // A delay goes on only if this round stores it again.
+        let earlier_scale_downs = std::mem::take(&mut self.scale_downs);
         let mut ops = Vec::new();
         for workload in state.workloads().values().filter(|w| w.spec.replicas > 0 && !w.deleting) {
             let Some(policy) = &workload.spec.autoscaling else { continue };
             let usage = warm_usage(state, loads, workload, now_ms);
-            let present = workload.spec.replicas;
-            let is_above = present > policy.max_replicas;
+            let current = workload.spec.replicas;
+            let exceeds_max = current > policy.max_replicas;
 
             let desired =
-                if is_above { present } else { desired_replicas(policy, present, &usage) };
+                if exceeds_max { current } else { desired_replicas(policy, current, &usage) };
             let mut replicas = policy.clamp(desired);
 
-            // New tasks distort the usage, but surplus tasks may be what an update waits for.
+            // Don't scale up during a rolling update, because starting tasks distort the usage.
+            // Scaling down stays possible, because the update may be waiting for the capacity of
+            // surplus tasks.
             if workload.rollout.is_some() {
-                replicas = replicas.min(present);
+                replicas = replicas.min(current);
             }
 
-            if replicas < present && !is_above {
-                let (since_ms, most) =
-                    was_low.get(&workload.name).copied().unwrap_or((now_ms, replicas));
-                replicas = replicas.max(most).min(present);
+            if replicas < current && !exceeds_max {
+                let (since_ms, highest_desired) =
+                    earlier_scale_downs.get(&workload.name).copied().unwrap_or((now_ms, replicas));
+                // Scale down only to the highest count that was desired during the delay.
+                replicas = replicas.max(highest_desired).min(current);
 
                 if u128::from(now_ms.saturating_sub(since_ms)) < policy.scale_down_delay.as_millis()
                 {
@@ -65,8 +72,8 @@ impl Autoscaler {
                 }
             }
 
-            if replicas != present {
-                let reason = describe_scaling(policy, present, replicas, &usage);
+            if replicas != current {
+                let reason = describe_scaling(policy, current, replicas, &usage);
                 let name = workload.name.clone();
                 let etag = workload.etag.clone();
                 ops.push(Op::Autoscale { name, etag, replicas, reason });

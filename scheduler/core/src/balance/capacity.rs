@@ -28,15 +28,20 @@ const PREEMPTION_DELAY_MS: u64 = 20_000;
 /// candidate nodes.
 pub(super) const PREEMPTION_DELAY_MAX_MS: u64 = 60_000;
 
+/// Plans migrations or preemptions for the pending tasks that fit on no node, highest priority
+/// first.
 pub(super) fn free_capacity(planner: &mut Planner<'_>) {
     let state = planner.state;
     let stuck = unschedulable_tasks(planner);
+    // A round handles only some of the tasks, so all but the shortest lists start at a different
+    // task each time.
     let mut stuck = planner.rotated(stuck, 4);
     stuck.truncate(PENDING_TASKS_MAX);
     stuck.sort_by_key(|(task, _)| Reverse(state.priority_of(task)));
 
     for (task, constraints) in stuck {
-        // Keep enough search budget to establish that no migration helps.
+        // With too little search budget left, a search for migrations could fail although one would
+        // help, and tasks would be preempted needlessly.
         if planner.is_done() || planner.search_budget < SEARCH_BUDGET / 2 {
             return;
         }
@@ -57,8 +62,9 @@ pub(super) fn free_capacity(planner: &mut Planner<'_>) {
         }
 
         // In a large cluster each round tries different nodes, so wait for more rounds to fail.
-        let is_certain = !planner.is_done() && nodes.len() <= NODES_TRIED;
-        if waited_ms >= if is_certain { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS } {
+        let tried_all_nodes = !planner.is_done() && nodes.len() <= NODES_TRIED;
+        if waited_ms >= if tried_all_nodes { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS }
+        {
             migrate_or_preempt(planner, task, &constraints, &nodes);
         }
     }
@@ -73,6 +79,7 @@ fn migrate_or_preempt<'a>(
     nodes: &[&'a Node],
 ) {
     let Some(preempting) = with_preemption(planner, pending, constraints, nodes) else { return };
+    // Search again, with a new search budget, and ignoring what merely defers a migration.
     let mut migrating = planner.clone();
     migrating.is_last_resort = true;
     migrating.search_budget = SEARCH_BUDGET / 2;
@@ -82,9 +89,12 @@ fn migrate_or_preempt<'a>(
         return;
     }
 
-    let mut added =
+    // Migrations would do. If one of them has just failed and may not be retried yet, plan nothing:
+    // waiting for the retry is better than preempting. A task without a retry time has passed the
+    // ordinary checks instead, and passes here because `None` is less than any time.
+    let mut newly_migrated =
         migrating.touched.difference(&planner.touched).filter_map(|id| planner.state.task(id));
-    if added.all(|task| task.migration_history.urgent_retry_ms() <= Some(planner.now_ms)) {
+    if newly_migrated.all(|task| task.migration_history.urgent_retry_ms() <= Some(planner.now_ms)) {
         (migrating.is_last_resort, migrating.search_budget) =
             (false, planner.search_budget.min(migrating.search_budget));
         *planner = migrating;
@@ -100,14 +110,17 @@ fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constrai
 
     let mut stuck = Vec::new();
     for workload in by_priority(state) {
-        let mut knows_common = false;
+        let mut has_checked_common = false;
         for (task, needs) in tasks_to_place(state, workload).take(PENDING_TASKS_MAX) {
+            // Tasks that are tied to no node have the same requirements, so one stands for all.
             let is_common = needs.pinned.is_none() && task.nominated_node.is_none();
-            if is_common && knows_common {
+            if is_common && has_checked_common {
                 continue;
             }
 
             let constraints = Constraints::new(snapshot, &workload.name, needs);
+            // A task for which capacity is already being freed, by a preemption or by other
+            // departures, only needs that capacity reserved.
             if constraints.reserve_nominated(snapshot, task).is_some() {
                 continue;
             }
@@ -120,7 +133,7 @@ fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constrai
                 continue;
             }
 
-            knows_common |= is_common;
+            has_checked_common |= is_common;
             stuck.extend((!fits).then_some((task, constraints)));
         }
     }
@@ -167,6 +180,8 @@ fn fits_when_empty(needs: &TaskRequirements, node: &Node) -> bool {
         && needs.counted.iter().all(|(name, amount)| offered.get(name).unwrap_or(&0) >= amount)
 }
 
+/// Tries to make a pending task fit on one of `nodes` by migrating other tasks away. Returns
+/// whether it has planned that. Otherwise the plan is unchanged.
 fn fit_by_migration<'a>(
     planner: &mut Planner<'a>,
     pending: &Task,
@@ -208,6 +223,8 @@ fn with_preemption<'a>(
     }
 
     let preemptor = Preemptor { state, priority, constraints };
+    // Trials are costly, so try a bounded number of nodes, and compare only the first few on which
+    // preemption works.
     let best = nodes
         .iter()
         .filter(|node| state.tasks_on(&node.name).any(|task| preemptor.may_preempt(task)))
@@ -259,6 +276,8 @@ impl Preemptor<'_> {
         priorities.into_iter().find_map(|priority| self.trial(planner.clone(), node, priority))
     }
 
+    /// Tries to make the task fit on `node` by preempting tasks of at most `priority_max`, within
+    /// their disruption budgets.
     fn trial<'a>(
         &self,
         mut planner: Planner<'a>,
@@ -295,22 +314,25 @@ impl Preemptor<'_> {
 }
 
 /// Removes tasks from a node until the pending task fits, then reserves the capacity for it.
+///
+/// `try_remove` plans one task's departure, and returns whether it could. The result is false if
+/// the task can't be made to fit, and also if it fits without any removal.
 fn vacate<'a>(
     planner: &mut Planner<'a>,
     constraints: &Constraints,
     node: &'a Node,
-    mut remove: impl FnMut(&mut Planner<'a>, &'a Task) -> bool,
+    mut try_remove: impl FnMut(&mut Planner<'a>, &'a Task) -> bool,
 ) -> bool {
-    for removed in 0..=DISPLACED_MAX {
+    for removed_count in 0..=DISPLACED_MAX {
         let Err(blocker) = constraints.check(&planner.snapshot, node, Horizon::AfterDepartures)
         else {
             constraints.reserve(&mut planner.snapshot, &node.name);
-            return removed > 0;
+            return removed_count > 0;
         };
 
         let mut tasks = displaceable(&planner.snapshot, constraints, node, &blocker);
         tasks.retain(|task| !planner.touched.contains(&task.id));
-        if !tasks.into_iter().any(|task| remove(planner, task)) {
+        if !tasks.into_iter().any(|task| try_remove(planner, task)) {
             return false;
         }
     }

@@ -82,14 +82,15 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
 
         let Some(tasks) = all_migratable(planner, node) else { continue };
         tried += 1;
-        let others: Vec<&Node> = in_use
+        let remaining_nodes: Vec<&Node> = in_use
             .iter()
             .map(|(other, _)| *other)
             .filter(|other| other.name != node.name)
             .collect();
 
         let is_emptied = planner.attempt(|trial| {
-            empty(trial, node, load.cores, &tasks, &others) && survives_node_loss(trial, &others)
+            empty(trial, node, load.cores, &tasks, &remaining_nodes)
+                && survives_node_loss(trial, &remaining_nodes)
         });
         if is_emptied {
             return true;
@@ -132,22 +133,26 @@ fn empty<'a>(
     source: &Node,
     source_cores: f32,
     tasks: &[&'a Task],
-    others: &[&'a Node],
+    remaining_nodes: &[&'a Node],
 ) -> bool {
-    let mut budget = NODE_RENT * source_cores;
+    let mut rent_left = NODE_RENT * source_cores;
 
     for &task in tasks {
         let Ok(constraints) = planner.check_migratable(task) else { return false };
-        planner.spend(others.len() / 8);
-        let Some(target) = cheapest_target(planner, &constraints, source, others) else {
+        // This is the search budget, which bounds planning time and has nothing to do with the
+        // rent.
+        planner.spend(remaining_nodes.len() / 8);
+        let Some(target) = cheapest_target(planner, &constraints, source, remaining_nodes) else {
             return false;
         };
 
         let price = planner.price(task, source_cores)
             + planner.volume_price(&constraints, &target.node.name, source_cores);
-        budget -= target.added_cost + price / EMPTY_PAYBACK_PERIODS;
+        // The node is expected to stay empty for many payback periods, which share the migration's
+        // price.
+        rent_left -= target.added_cost + price / EMPTY_PAYBACK_PERIODS;
 
-        let is_affordable = budget > 0.0;
+        let is_affordable = rent_left > 0.0;
         let reason = MigrationReason::Consolidation { node: source.name.clone() };
         if !is_affordable || !planner.migrate(task, &target.node.name, reason) {
             return false;
@@ -171,13 +176,15 @@ fn cheapest_target<'a>(
     planner: &Planner<'a>,
     constraints: &Constraints,
     source: &Node,
-    others: &[&'a Node],
+    candidates: &[&'a Node],
 ) -> Option<Target<'a>> {
     let snapshot = &planner.snapshot;
+    // The knee is the utilization above which a node counts as contended. It is lowered here, so
+    // that a small rise in load doesn't undo the consolidation.
     let knee = COST_KNEE - KNEE_MARGIN;
 
     let mut targets = Vec::new();
-    for &node in others {
+    for &node in candidates {
         if let Some(load) = snapshot.load(&node.name)
             && !load.is_saturated
         {
@@ -192,9 +199,10 @@ fn cheapest_target<'a>(
         by_cost.then(other.utilization_permille.cmp(&one.utilization_permille))
     });
 
-    let present_fit = constraints.fit(snapshot, source).above_load();
+    // Lower scores are better. `above_load` is the part of a score that outranks load.
+    let source_fit = constraints.fit(snapshot, source).above_load();
     targets.into_iter().find(|target| {
-        constraints.fit(snapshot, target.node).above_load() <= present_fit
+        constraints.fit(snapshot, target.node).above_load() <= source_fit
             && constraints.check(snapshot, target.node, Horizon::Now).is_ok()
             && planner.accepts(constraints, target.node)
     })

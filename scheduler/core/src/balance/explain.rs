@@ -114,58 +114,61 @@ fn failing_probes(state: &State, node: &Node) -> Vec<Line> {
 pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64) -> Explanation {
     let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
     let assessed = assess_node(&planner, node);
-    let mut all = vec![("Load", describe(assessed.as_ref()))];
-    let closed = [
+    let mut lines = vec![("Load", describe(assessed.as_ref()))];
+    let reasons_to_refuse = [
         (node.cordoned, "the node is cordoned"),
         (node.disk_pressure, "the node is under disk pressure"),
         (node.silent, &crate::place::waiting::silent_reason(&node.name)),
     ];
-    for (_, why) in closed.iter().filter(|(applies, _)| *applies) {
-        all.push(("Closed", format!("accepts no new tasks: {why}")));
+    for (_, why) in reasons_to_refuse.iter().filter(|(applies, _)| *applies) {
+        lines.push(("Closed", format!("accepts no new tasks: {why}")));
     }
 
-    all.extend(failing_probes(state, node));
+    lines.extend(failing_probes(state, node));
     for taint in &node.taints {
-        all.push(("Taint", format!("accepts only tasks that tolerate {taint}")));
+        lines.push(("Taint", format!("accepts only tasks that tolerate {taint}")));
     }
 
     let arriving = planner.plan.migrations.iter().filter(|planned| planned.target == node.name);
-    all.extend(
+    lines.extend(
         arriving.map(|planned| ("Incoming", format!("{}; {}", planned.task, planned.reason))),
     );
 
     let mut busiest: Vec<&Task> =
         state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
+    // `cpu[0]` is the newest sample. It is never negative, so its bits sort like its value.
     busiest.sort_by_cached_key(|task| Reverse(planner.snapshot.demand(task).cpu[0].to_bits()));
 
     let mut tasks = Vec::new();
     for task in busiest.into_iter().take(TASKS_EXPLAINED) {
         tasks.push(assess_task(&mut planner, task, node));
         let (topic, text) = verdict(&mut planner, task, node);
-        all.push((
+        lines.push((
             topic,
             format!("{} ({}): {text}", task.id, cores(planner.snapshot.demand(task).cpu[0])),
         ));
     }
 
-    all.extend(caveat(&planner));
-    Explanation { lines: all, node: assessed, tasks }
+    lines.extend(caveat(&planner));
+    Explanation { lines, node: assessed, tasks }
 }
 
 /// Returns the event that put a task on its node, and any later preemptions and the latest aborted
 /// migration.
 fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Line> + use<'a> {
     let object = format!("task/{}", task.id);
-    let mut found = Vec::new();
+    let mut lines = Vec::new();
+    // Go back from the newest event. Those from before the task's creation are about an earlier
+    // task of the same name.
     let events = state.events().iter().rev();
     for event in events.filter(|event| event.object == object && event.at_ms >= task.created_ms) {
         match event.reason.as_str() {
-            "MigrationAborted" if found.is_empty() => {
-                found.push(("Aborted", event.message.clone()))
+            "MigrationAborted" if lines.is_empty() => {
+                lines.push(("Aborted", event.message.clone()))
             }
-            "Preempted" => found.push(("Preempted", event.message.clone())),
-            "Migrated" => found.push(("Migrated", event.message.clone())),
-            "Placed" => found.push((
+            "Preempted" => lines.push(("Preempted", event.message.clone())),
+            "Migrated" => lines.push(("Migrated", event.message.clone())),
+            "Placed" => lines.push((
                 "Placed",
                 format!(
                     "{}: the best feasible node by placement rules, spread and load",
@@ -180,7 +183,7 @@ fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = 
         }
     }
 
-    found.into_iter().rev()
+    lines.into_iter().rev()
 }
 
 fn describe(node: Option<&NodeAssessment>) -> String {
@@ -198,6 +201,8 @@ fn describe(node: Option<&NodeAssessment>) -> String {
     )
 }
 
+/// Says what the balancer does with a task on `node`, and why: the task is migrating, is planned
+/// to, or stays.
 fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Line {
     if let Some(migration) = task.migration.and_then(|id| planner.state.migration(id)) {
         return (
@@ -206,7 +211,7 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Line {
         );
     }
 
-    let planned = planner.plan.migrations.iter().find(|one| one.task == task.id);
+    let planned = planner.plan.migrations.iter().find(|planned| planned.task == task.id);
     if let Some(PlannedMigration { target, reason, .. }) = planned {
         let freeze_ms = expected_freeze_ms(task);
         return (
@@ -216,12 +221,13 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Line {
     }
 
     let why = match (check_current_node(planner, task, node), planner.check_migratable(task)) {
-        (Err(broken), _) => {
-            let reason = MigrationReason::Placement { detail: broken.to_string() };
+        (Err(violation), _) => {
+            let reason = MigrationReason::Placement { detail: violation.to_string() };
+            // Try the migration on a copy of the planner, only to learn what prevents it.
             let why = evict(&mut planner.clone(), task, &reason)
                 .err()
                 .unwrap_or_else(|| "its migration is deferred to a later round".into());
-            format!("{} violates the task's placement rules ({broken}), but {why}", node.name)
+            format!("{} violates the task's placement rules ({violation}), but {why}", node.name)
         }
         (Ok(()), Err(why)) => why,
         (Ok(()), Ok(constraints)) => explain_no_relief(planner, task, &constraints, node),

@@ -85,6 +85,7 @@ pub(super) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
+    /// Starts an empty plan. Migrations in progress count against the limits of an automatic plan.
     pub(super) fn new(
         state: &'a State,
         loads: &'a ClusterLoad,
@@ -196,6 +197,8 @@ impl<'a> Planner<'a> {
         let (constraints, policy, source) =
             migration_constraints(&self.snapshot, request).map_err(|why| why.to_string())?;
         check_preflight(task).map_err(|why| why.to_string())?;
+        // Resolving a topology spread has visited every node. Other constraints cost a small, fixed
+        // amount of the search budget.
         self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
 
         if !policy.automatic {
@@ -224,22 +227,25 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Checks that nothing defers a task's migration: another step of this plan, a rolling update,
+    /// or its recent migrations. If the alternative is a preemption, only the first counts, until
+    /// too many attempts have failed.
     fn check_settled(&self, task: &Task) -> Result<(), String> {
         let is_current =
             |w: &dray_model::Workload| w.rollout.is_none() && w.revision == task.revision;
-        let record = task.migration_history;
+        let history = task.migration_history;
         let now_ms = self.now_ms;
-        let backoff_min = record.backoff_ms(now_ms).div_ceil(60_000);
+        let backoff_minutes = history.backoff_ms(now_ms).div_ceil(60_000);
 
         if self.touched.contains(&task.id) {
             Err("this plan already migrates or preempts it".into())
-        } else if self.is_last_resort && record.urgent_retry_ms().is_some() {
+        } else if self.is_last_resort && history.urgent_retry_ms().is_some() {
             Ok(())
         } else if !self.state.workload(&task.id.workload).is_some_and(is_current) {
             Err("a rolling update of its workload is in progress".into())
-        } else if backoff_min > 0 {
-            Err(format!("its last migration was aborted; retrying in {backoff_min} min"))
-        } else if record.recent(now_ms) >= RECENT_MIGRATIONS_MAX {
+        } else if backoff_minutes > 0 {
+            Err(format!("its last migration was aborted; retrying in {backoff_minutes} min"))
+        } else if history.recent(now_ms) >= RECENT_MIGRATIONS_MAX {
             Err("it has migrated too often recently".into())
         } else {
             Ok(())

@@ -156,6 +156,8 @@ fn relieve_once<'a>(
         .take(TARGETS_MAX)
         .collect();
 
+    // Take the best pair of the first batch that has an admissible one, so that a large cluster
+    // isn't searched in full.
     for batch in targets.chunks(TARGET_BATCH_SIZE) {
         let pairs = gainful_pairs(planner, &load, &candidates, batch);
         planner.spend(TARGET_BATCH_SIZE + pairs.len() / 4);
@@ -165,6 +167,7 @@ fn relieve_once<'a>(
                 continue;
             }
 
+            // `gainful_pairs` returns only targets whose load is known.
             let target_load = planner.snapshot.load(&target.name)?;
             let detail = reason(source, &load, &candidate.demand, (target, target_load));
             let reason = MigrationReason::Contention { detail };
@@ -201,6 +204,7 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
             Ok(constraints) => candidates.push(Candidate { task, demand, relief, constraints }),
             Err(why) => planner.record_blocked(task, |_| why),
         }
+        // The four extra places are for tasks from the small end of the list.
         if candidates.len() == CANDIDATE_TASKS + 4 {
             break;
         }
@@ -223,10 +227,11 @@ fn helpful_departures<'a>(
         }
         let Some(measured) = planner.snapshot.loads().task(&task.id) else { continue };
 
-        let is_known = measured.span_ms >= MEASURED_MIN_MS || load.is_short_of_memory();
+        // Startup inflates a task's CPU usage, but a memory shortage can't wait for more metrics.
+        let trusts_metrics = measured.span_ms >= MEASURED_MIN_MS || load.is_short_of_memory();
         let saving = load.cost() - load.without(&measured.demand).cost();
         let relief = saving - planner.price(task, load.cores);
-        if is_known && relief > 0.0 {
+        if trusts_metrics && relief > 0.0 {
             helping.push((task, measured.demand, relief));
         }
     }
@@ -251,15 +256,19 @@ fn gainful_pairs<'a, 'c>(
             continue;
         };
 
-        let gains = candidates.iter().map(|one| {
-            let price = planner.volume_price(&one.constraints, &target.name, source.cores);
-            (one.relief - load.added_cost(&one.demand, source) - price, one, target)
+        let gains = candidates.iter().map(|candidate| {
+            let price = planner.volume_price(&candidate.constraints, &target.name, source.cores);
+            (
+                candidate.relief - load.added_cost(&candidate.demand, source) - price,
+                candidate,
+                target,
+            )
         });
         pairs.extend(gains.filter(|(gain, ..)| *gain > 0.0));
     }
 
-    // Below the knee all targets yield the same gain. Prefer the emptiest, in case the task's
-    // demand is underestimated.
+    // All targets that stay uncontended yield the same gain. Prefer the emptiest, in case the
+    // task's demand is underestimated. Gains are positive, so their bits sort like their values.
     pairs.sort_by_cached_key(|(gain, _, target)| {
         (
             Reverse(gain.to_bits()),
@@ -299,19 +308,21 @@ fn admits(
         && planner.accepts(constraints, target)
 }
 
+/// Describes, for the user, the contention that a migration relieves: memory if that causes more
+/// than half of the source's contention cost, and otherwise CPU.
 fn reason(
     source: &Node,
     load: &NodeLoad,
-    task: &Demand,
+    task_demand: &Demand,
     (target, target_load): (&Node, &NodeLoad),
 ) -> String {
     let source = &source.name;
     let target = &target.name;
-    let without_memory = NodeLoad { memory_bytes: f32::INFINITY, ..*load };
-    if without_memory.cost() < load.cost() / 2.0 {
+    let cpu_only = NodeLoad { memory_bytes: f32::INFINITY, ..*load };
+    if cpu_only.cost() < load.cost() / 2.0 {
         let here = percent(load.memory_share());
         let there = percent(target_load.memory_share());
-        let used = mebibytes(task.memory_bytes);
+        let used = mebibytes(task_demand.memory_bytes);
         return format!(
             "memory: {source} is projected at {here}, {target} at {there}, the task at {used}"
         );
@@ -321,15 +332,16 @@ fn reason(
     let peak = (0..load.demand.cpu.len())
         .rev()
         .max_by(|a, b| load.demand.cpu[*a].total_cmp(&load.demand.cpu[*b]));
-    let (at, tense) =
+    // Quote the newest sample, at index 0, if the node is contended right now, and else the peak.
+    let (sample, tense) =
         if load.current_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
-    let share = |load: &NodeLoad| percent(load.demand.cpu[at] / load.cores);
+    let share = |load: &NodeLoad| percent(load.demand.cpu[sample] / load.cores);
 
     format!(
         "CPU: {source} {tense} {}, {target} at {}, the task needs {}",
         share(load),
         share(target_load),
-        cores(task.cpu[at])
+        cores(task_demand.cpu[sample])
     )
 }
 
@@ -345,6 +357,7 @@ pub(super) fn explain_no_relief(
         return format!("{name} has reported no recent metrics");
     };
 
+    // First come the reasons that hold whatever the target.
     let Tradeoff { relief, price, .. } = weigh(planner, task, constraints, &load, None);
     if load.cost() <= planner.min_price(load.cores) {
         let when = if planner.snapshot.loads().nodes.get(name) == Some(&load) {
@@ -367,6 +380,7 @@ pub(super) fn explain_no_relief(
         );
     }
 
+    // The task is worth migrating, so the reason lies with the best target.
     let (best, best_load) = match best_target(planner, constraints, &load) {
         Ok(found) => found,
         Err(why) => return why,
@@ -374,16 +388,16 @@ pub(super) fn explain_no_relief(
 
     let fit = |node| constraints.fit(&planner.snapshot, node).above_load();
     let target = &best.name;
-    let Tradeoff { target_cost: added, price, .. } =
+    let Tradeoff { target_cost, price, .. } =
         weigh(planner, task, constraints, &load, Some(target));
     if !accepts_load(&best_load, &load) {
         format!("the best target node, {target}, is also saturated")
-    } else if relief - added <= price {
+    } else if relief - target_cost <= price {
         format!(
             "migrating would lower contention on {name} by {}, but raise it on {target}, the best \
              target node, by {}; the migration costs {}",
             cores(relief),
-            cores(added),
+            cores(target_cost),
             cores(price)
         )
     } else if fit(best) > fit(source) {

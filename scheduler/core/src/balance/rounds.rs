@@ -42,6 +42,7 @@ impl Balancer {
 
         let mode = state.balancer().mode;
         let mut ops = self.autoscaler.plan(state, loads, now_ms);
+        // With the balancer off, a plan is needed only to preempt for pending tasks.
         if mode == BalancerMode::Off && state.waiting().next().is_none() {
             return ops;
         }

@@ -19,12 +19,15 @@ use crate::state::State;
 /// task can still migrate for a better reason.
 const RECENT_MIGRATIONS_MAX: f32 = 2.5;
 
+/// Plans migrations for the running tasks whose nodes violate their hard placement rules.
 pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
     let state = planner.state;
     let has_taints = state.nodes().values().any(|node| !node.taints.is_empty());
     let workloads = migratable(state)
         .filter(|workload| has_taints || may_have_hard_rules(&workload.spec.template))
         .collect();
+    // The pass may run out of search budget, so long lists of workloads and of tasks start at a
+    // different item in each round.
     let mut workloads = planner.rotated(workloads, 8);
 
     // When two tasks must be separated, the one with the lower priority migrates.
@@ -32,18 +35,19 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
 
     for workload in workloads {
         let template = &workload.spec.template;
-        let has_neighbors =
+        let depends_on_other_tasks =
             template.affinity.names_workloads() || !template.topology_spread.is_empty();
+        // The full check is costly. If only the node matters, a cheap one rules out most tasks.
         let suspects = running(state, workload)
-            .filter(|(task, _)| has_neighbors || is_misplaced(state, task))
+            .filter(|(task, _)| depends_on_other_tasks || is_misplaced(state, task))
             .collect();
 
         for (task, node) in planner.rotated(suspects, 64) {
             if planner.is_done() {
                 return;
             }
-            if let Err(broken) = check_current_node(planner, task, node) {
-                restore(planner, task, node, &broken);
+            if let Err(violation) = check_current_node(planner, task, node) {
+                restore(planner, task, node, &violation);
             }
         }
     }
@@ -95,33 +99,33 @@ fn restore<'a>(
     planner: &mut Planner<'a>,
     task: &'a Task,
     node: &'a Node,
-    broken: &PlacementBlocker,
+    violation: &PlacementBlocker,
 ) {
     if !planner.is_below_migration_limit(&node.name) {
         return;
     }
 
     let detail =
-        format!("placement rule: {} no longer meets the task's rules: {broken}", node.name);
+        format!("placement rule: {} no longer meets the task's rules: {violation}", node.name);
     let Err(why) = evict(planner, task, &MigrationReason::Placement { detail }) else { return };
 
     planner.record_blocked(task, |_| {
-        format!("{} violates the task's placement rules ({broken}), but {why}", node.name)
+        format!("{} violates the task's placement rules ({violation}), but {why}", node.name)
     });
 
-    if let PlacementBlocker::AntiAffinity { workload } = broken {
+    if let PlacementBlocker::AntiAffinity { workload } = violation {
         let detail = format!(
             "placement rule: {} can't migrate off {} and has anti-affinity with {workload}",
             task.id, node.name
         );
         let reason = MigrationReason::Placement { detail };
-        let avoided = planner
+        let conflicting = planner
             .state
             .tasks_on(&node.name)
             .filter(|other| other.id.workload == *workload && other.id != task.id);
 
         // Ignore conflicting tasks that can't migrate either; the violation was reported above.
-        for other in avoided {
+        for other in conflicting {
             let _ = evict(planner, other, &reason);
         }
     }
@@ -184,6 +188,8 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
 
     let needs = TaskRequirements::of_spec(&workload.spec);
     let rules = Constraints::new(&planner.snapshot, &workload.name, needs);
+    // A higher score is a worse place. Tasks on the same node have the same alternatives, so only
+    // one of them is kept.
     tasks.sort_by_cached_key(|(task, node)| {
         let backoff_ms = task.migration_history.backoff_ms(planner.now_ms);
         (Reverse(rules.fit(&planner.snapshot, node)), backoff_ms, &node.name)
@@ -230,6 +236,8 @@ fn improve_task<'a>(
 /// Finds a node that meets the task's soft placement rules (preferred nodes and spread) better than
 /// its current one. User-defined rules outrank load, but the default spread across nodes never
 /// selects a contended node.
+///
+/// `here` is the score of the current node. Lower scores are better.
 fn better_node<'a>(
     planner: &Planner<'a>,
     ranking: &Ranking<'a>,
@@ -243,6 +251,8 @@ fn better_node<'a>(
         }
 
         let there = constraints.fit(&planner.snapshot, node);
+        // The ranking has these rules before load, so the search ends at the first node that is
+        // worse by them.
         if there.above_load() > here.above_load() {
             break;
         }
@@ -251,11 +261,13 @@ fn better_node<'a>(
         }
 
         // Stay well below a memory shortage, because relieving one would break the rule again.
-        let after = planner.snapshot.load(&node.name).map(|load| load.with(&constraints.demand));
-        let has_memory = after.is_none_or(|load| load.memory_share() <= COST_KNEE);
+        let load_with_task =
+            planner.snapshot.load(&node.name).map(|load| load.with(&constraints.demand));
+        let has_memory = load_with_task.is_none_or(|load| load.memory_share() <= COST_KNEE);
 
+        // Compare by the user's rules alone, leaving out the default spread (`siblings`).
         let meets_rules_better = SoftRuleScore { siblings: here.siblings, ..there } < here;
-        let is_calm = after.is_none_or(|load| is_uncontended(planner, &load));
+        let is_calm = load_with_task.is_none_or(|load| is_uncontended(planner, &load));
         if has_memory && (meets_rules_better || (is_calm && may_spread_to(planner, node, there))) {
             return Some((node, there));
         }
@@ -277,6 +289,7 @@ fn may_spread_to(planner: &Planner<'_>, node: &Node, fit: SoftRuleScore) -> bool
         || (fit.siblings == 0 && planner.snapshot.is_in_use(&node.name))
 }
 
+/// Describes, for the user, the most important soft rule that `target` meets better than `source`.
 fn reason(
     workload: &Workload,
     (source, here): (&Node, SoftRuleScore),

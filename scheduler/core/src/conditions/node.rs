@@ -40,6 +40,8 @@ fn ready(state: &State, node: &Node) -> Condition {
     }
 }
 
+/// Returns the condition `Drained`. It is unmet while the drain is under way, and failed if waiting
+/// won't help: there is no drain, the node is lost, or the remaining tasks can't leave.
 fn drained(state: &State, node: &Node) -> Condition {
     let name = &node.name;
     if !node.draining {
@@ -51,21 +53,24 @@ fn drained(state: &State, node: &Node) -> Condition {
 
     let is_active = |m: &&Migration| !m.is_finished() && (m.source == *name || m.target == *name);
     let DrainPlan { leaving, blocked, .. } = plan_drain(ClusterSnapshot::new(state), name);
-    let left = format!("{} left to migrate from {name}", leaving.len());
+    let progress = format!("{} left to migrate from {name}", leaving.len());
     match state.migrations().values().find(is_active) {
         Some(Migration { id, task, target, .. }) => Condition::unmet(
             DRAINED,
             "Draining",
-            format!("{left}; migrating {task} to {target} ({id})"),
+            format!("{progress}; migrating {task} to {target} ({id})"),
         ),
         None if !leaving.is_empty() => {
             let stopping =
                 state.tasks_on(name).find(|task| task.observed.phase == TaskPhase::Stopping);
             let message = match stopping {
                 Some(task) => {
-                    format!("{left}; {} is stopping, within its `terminationGracePeriod`", task.id)
+                    format!(
+                        "{progress}; {} is stopping, within its `terminationGracePeriod`",
+                        task.id
+                    )
                 }
-                None => left,
+                None => progress,
             };
             Condition::unmet(DRAINED, "Draining", message)
         }

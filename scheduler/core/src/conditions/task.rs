@@ -79,11 +79,14 @@ pub(super) fn status(task: &Task) -> &'static str {
     }
 }
 
+/// Returns the condition `Ready`. It is failed, rather than just unmet, if the task won't become
+/// ready by itself: a checkpoint has stopped it, or it has exited permanently.
 fn ready(state: &State, task: &Task) -> Condition {
     if is_ready(state, task) {
         return Condition::met(READY, status(task), "");
     }
 
+    // The task's last report says that it is ready, so only its node can explain why it isn't.
     if state.node_of(task).is_some_and(|node| !node.is_reachable()) && task.observed.is_ready() {
         return Condition::unmet(
             READY,

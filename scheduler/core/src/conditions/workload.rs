@@ -45,6 +45,7 @@ struct WorkloadView<'a> {
 }
 
 impl<'a> WorkloadView<'a> {
+    /// Returns the condition `Ready`, with the first reason that applies for why it isn't met.
     fn ready(&self) -> Condition {
         if let Some(failure) = self.failure() {
             return failure;
@@ -68,6 +69,7 @@ impl<'a> WorkloadView<'a> {
             return Condition::unmet(READY, "ScalingDown", message);
         }
 
+        // Wait a little, to catch applications that crash right after they start.
         let min_ready = self.workload.spec.update.min_ready.min(MIN_READY_LIMIT);
         if self.tasks.iter().any(|task| self.elapsed(task.observed.last_transition_ms) < min_ready)
         {

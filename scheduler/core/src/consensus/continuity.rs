@@ -86,14 +86,17 @@ pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message)
         );
 
     let contains = |position: &LogPosition| own.identity.check_contains(Some(position)).is_ok();
-    let applied = own.identity.position().map_or(0, |position| position.index);
-    let is_foreign = header.sender.index <= applied && !contains(&header.sender);
-    let fork = if is_foreign { Some(header.sender) } else { header.disputed.filter(contains) };
-    match fork {
+    let applied_index = own.identity.position().map_or(0, |position| position.index);
+    // Only the voter that is further ahead can detect a fork. Either this one is, and its log lacks
+    // the sender's position, or the sender has disputed a position that this log contains.
+    let sender_has_forked = header.sender.index <= applied_index && !contains(&header.sender);
+    let fork_position =
+        if sender_has_forked { Some(header.sender) } else { header.disputed.filter(contains) };
+    match fork_position {
         Some(position) if is_from_leader => {
             Verdict::Stop(FatalError::Forked { leader, index: position.index })
         }
-        Some(_) if is_foreign => Verdict::Dispute,
+        Some(_) if sender_has_forked => Verdict::Dispute,
         Some(_) => Verdict::Ignore,
         // A heartbeat's commit index is never beyond what its receiver has acknowledged.
         None if is_from_leader

@@ -36,10 +36,11 @@ impl RaftReplica {
         }
 
         let MembershipChange::Remove { id, unavailable } = change else { return Ok(()) };
-        // The state machine will refuse the change.
+        // An invalid change may be proposed, because the state machine refuses it with the reason.
         let Ok(remaining) = self.state.members().with(change) else { return Ok(()) };
 
-        // The scheduler that made the request may reach voters that the leader doesn't.
+        // The remaining voters must have a quorum. The requester's list of `unavailable` ones isn't
+        // enough to tell, because it may reach voters that the leader doesn't.
         let following: Vec<u64> = remaining
             .voters()
             .filter(|id| !unavailable.contains(id) && self.replicated_index(*id).is_some())

@@ -159,6 +159,7 @@ fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> Str
         let _ = writeln!(text, "uri strip_prefix {}", prefix(route));
     }
 
+    // A route without a port is a redirect.
     let Some(port) = route.port else {
         // Within `route`, the redirect comes after the prefix has been stripped.
         return format!(
@@ -168,23 +169,24 @@ fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> Str
     };
 
     let name = namespace::absolute(workload.name.as_str(), dray_model::ingress::NAMESPACE);
-    let fallback =
+    let service_ip_upstream =
         workload.service_ip.map(|address| format!("{address}:{port} ")).unwrap_or_default();
     let versions = match route.protocol {
         BackendProtocol::Http => "",
         BackendProtocol::Grpc => "\t\tversions h2c\n",
     };
 
-    let policy = match workload.spec.session_affinity {
+    let lb_policy = match workload.spec.session_affinity {
         SessionAffinity::None => "",
         SessionAffinity::ClientIp => "\tlb_policy ip_hash\n",
     };
     let refresh_ms = TASKS_REFRESH_INTERVAL.as_millis();
 
+    // The `stream_close_delay` is ten years, which stands for never.
     format!(
-        "{text}reverse_proxy {fallback}{{\n\tdynamic a tasks.{name}. {port} {{\n\
+        "{text}reverse_proxy {service_ip_upstream}{{\n\tdynamic a tasks.{name}. {port} {{\n\
          \t\trefresh {refresh_ms}ms\n\t\tversions ipv4\n\
-         \t\tresolvers tcp/{resolver}:53\n\t}}\n{policy}\
+         \t\tresolvers tcp/{resolver}:53\n\t}}\n{lb_policy}\
          \tlb_try_duration 30s\n\tlb_try_interval 100ms\n\tstream_close_delay 87600h\n\
          \ttransport http {{\n\t\tdial_timeout 500ms\n{versions}\t}}\n}}"
     )

@@ -20,6 +20,7 @@ pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
         witness_sets.current().filter(|name| state.node(name).is_some_and(is_fit)).collect();
     let is_complete =
         retained.len() == WITNESS_COUNT && witness_sets.current().count() == WITNESS_COUNT;
+    // `is_full` means that too many earlier sets are still in use to add another.
     if is_complete || witness_sets.is_full() {
         return None;
     }

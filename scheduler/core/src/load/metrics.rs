@@ -55,38 +55,43 @@ impl Metrics {
     ) -> UsageHistories {
         let name = &node.name;
         let capacity = node.info.capacity;
-        let mut arrived = UsageHistories::default();
+        let mut migrated_here = UsageHistories::default();
         if self.nodes.get(name).is_some_and(|last| now_ms < last.at_ms + REPORT_GAP_MS) {
-            return arrived;
+            return migrated_here;
         }
 
+        // Nodes aren't trusted, so keep only this node's own tasks, within its capacity.
         usage.tasks.retain(|task, _| state.usage(name).tasks.contains(task));
         usage.clamp(capacity);
         let is_saturated = usage.is_saturated(capacity);
         let total = usage.total();
 
         for (task, used) in usage.tasks {
-            let (reporter, history) = self.tasks.entry(task.clone()).or_insert_with(|| {
+            let (last_reporter, history) = self.tasks.entry(task.clone()).or_insert_with(|| {
                 let history = initial_history(remembered.tasks.remove(&task), capacity, now_ms);
                 (name.clone(), Box::new(history))
             });
             history.record(used, is_saturated, now_ms);
 
-            if reporter != name {
-                *reporter = name.clone();
+            // Another node has reported the task before, so it has migrated here.
+            if last_reporter != name {
+                *last_reporter = name.clone();
                 history.clamp(capacity);
-                arrived.tasks.insert(task, UsageHistory::clone(history));
+                migrated_here.tasks.insert(task, UsageHistory::clone(history));
             }
         }
 
-        let mut other = match self.nodes.remove(name) {
+        let mut non_task_history = match self.nodes.remove(name) {
             Some(last) => last.other,
             None => initial_history(remembered.other, capacity, now_ms),
         };
-        other.record(usage.other, false, now_ms);
-        self.nodes.insert(name.clone(), LastReport { at_ms: now_ms, is_saturated, total, other });
+        non_task_history.record(usage.other, false, now_ms);
+        self.nodes.insert(
+            name.clone(),
+            LastReport { at_ms: now_ms, is_saturated, total, other: non_task_history },
+        );
 
-        arrived
+        migrated_here
     }
 
     /// Drops the metrics of tasks and nodes that no longer exist.
@@ -127,6 +132,8 @@ impl Metrics {
 
     /// Computes the current load of all nodes and tasks.
     pub fn loads(&self, state: &State, now_ms: u64) -> ClusterLoad {
+        // Start with each node's load without tasks. Each task's demand is then added to its node,
+        // or to its target if it is migrating.
         let mut nodes: BTreeMap<_, _> = state
             .nodes()
             .values()
@@ -139,7 +146,7 @@ impl Metrics {
             clippy::disallowed_types,
             reason = "iteration order isn't used, and the map is queried once per task"
         )]
-        let mut by_name: std::collections::HashMap<_, _> = nodes.iter_mut().collect();
+        let mut nodes_by_name: std::collections::HashMap<_, _> = nodes.iter_mut().collect();
 
         // Both maps are sorted by task ID, so they can be merged without lookups.
         let mut histories = self.tasks.iter().map(|(id, (_, history))| (id, history)).peekable();
@@ -149,7 +156,7 @@ impl Metrics {
             while histories.next_if(|(id, _)| **id < task.id).is_some() {}
             let Some((_, history)) = histories.next_if(|(id, _)| **id == task.id) else { continue };
             let Some(name) = future_node(state, task) else { continue };
-            let Some(node) = by_name.get_mut(name) else { continue };
+            let Some(node) = nodes_by_name.get_mut(name) else { continue };
 
             let load = task_load(state, task, history, node.memory_bytes, now_ms);
             node.demand.add(&load.demand, 1.0);

@@ -73,6 +73,8 @@ impl Constraints {
             }
         }
 
+        // A workload in `affinity.with` is ignored while it has no task to join, or two workloads
+        // that name each other could never start.
         let partners = needs
             .affinity
             .with
@@ -181,6 +183,8 @@ impl Constraints {
 
     /// Checks whether a node can run the task.
     ///
+    /// `when` says whether tasks that are about to leave the node still count.
+    ///
     /// # Errors
     /// The first blocker found. Permanent blockers are checked before transient ones.
     pub(crate) fn check(
@@ -189,6 +193,7 @@ impl Constraints {
         node: &Node,
         when: Horizon,
     ) -> Result<(), PlacementBlocker> {
+        // A lost node is reported as lost below, rather than by the probes that it last reported.
         if node.is_ready() {
             self.check_probes(snapshot, node)?;
         }
@@ -212,7 +217,8 @@ impl Constraints {
             self.check_neighbors(snapshot, node, when)?;
         }
 
-        // Only the memory of a running task has been measured.
+        // A migrating task must also fit into the memory that is really free. Other tasks don't run
+        // yet, so their memory hasn't been measured.
         if self.needs.source_node.is_some()
             && let Some(load) = snapshot.load(&node.name)
         {
@@ -305,6 +311,7 @@ impl Constraints {
         snapshot: &ClusterSnapshot<'_>,
         node: &Node,
     ) -> Result<(), PlacementBlocker> {
+        // A pinned task has no other node to start on.
         if self.needs.pinned.is_some() {
             return Ok(());
         }
@@ -315,11 +322,13 @@ impl Constraints {
             }
         }
 
-        for (rule, counts) in self.domains.iter().filter(|(rule, _)| rule.strict) {
-            let Some(value) = node.info.labels.get(&rule.key) else {
+        for (rule, tasks_by_domain) in self.domains.iter().filter(|(rule, _)| rule.strict) {
+            let Some(domain) = node.info.labels.get(&rule.key) else {
                 return Err(PlacementBlocker::Label { label: rule.key.clone() });
             };
-            if counts.get(value) > counts.values().min() {
+            // A strict rule allows only the domains with the fewest tasks. A domain without an
+            // eligible node has no count, and passes, because `None` is less than any count.
+            if tasks_by_domain.get(domain) > tasks_by_domain.values().min() {
                 return Err(PlacementBlocker::Skew { key: rule.key.clone() });
             }
         }
@@ -335,6 +344,7 @@ impl Constraints {
         for (rule, counts) in &self.domains {
             in_domains += match labels.get(&rule.key) {
                 Some(value) => counts.get(value).copied().unwrap_or(0),
+                // More than any real count, but small enough that the sum can't overflow.
                 None => u64::from(u32::MAX),
             };
         }

@@ -78,41 +78,48 @@ fn policy(state: &State, task: &Task) -> MigrationPolicy {
 pub(super) fn schedule<'a>(
     snapshot: &ClusterSnapshot<'a>,
     tasks: Vec<&'a Task>,
-    left: Duration,
+    time_left: Duration,
     now_ms: u64,
 ) -> Vec<TimeSlot<'a>> {
     let state = snapshot.state();
     let mut slots = unlimited(snapshot, tasks);
+    // Migrations that have started come first.
     slots.sort_by_key(|slot| {
         (slot.task.migration.is_none(), Reverse(state.priority_of(slot.task)), slot.transfer)
     });
 
     // A tenth is kept for the last task's freeze and for errors of the estimates.
-    let mut spare = left - left / 10;
+    let mut unallotted = time_left - time_left / 10;
     for slot in &mut slots {
         // Pre-copy may send everything twice, and post-copy little more than once.
         let spent = migrating_for(state, slot.task, now_ms);
         let precopy_time = (2 * slot.transfer + OVERHEAD).saturating_sub(spent);
         let postcopy_time = (slot.transfer + OVERHEAD).saturating_sub(spent);
 
-        if precopy_time <= spare {
-            spare -= precopy_time;
-        } else if postcopy_time <= spare && allows_postcopy(&policy(state, slot.task)) {
-            spare -= postcopy_time;
+        if precopy_time <= unallotted {
+            unallotted -= precopy_time;
+        } else if postcopy_time <= unallotted && allows_postcopy(&policy(state, slot.task)) {
+            unallotted -= postcopy_time;
             slot.overrides.mode = Some(MigrationMode::PostCopy);
         } else {
             slot.is_late = true;
         }
     }
 
-    let count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
+    // Each task gets the time for its transfer, and an equal share of what remains. A late task
+    // gets the shortest timeout that `within` allows.
+    let slot_count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
     for slot in &mut slots {
-        let timeout =
-            if slot.is_late { Duration::ZERO } else { slot.transfer + OVERHEAD + spare / count };
+        let timeout = if slot.is_late {
+            Duration::ZERO
+        } else {
+            slot.transfer + OVERHEAD + unallotted / slot_count
+        };
         let limits = within(&policy(state, slot.task), timeout);
         slot.overrides = MigrationOverrides { mode: slot.overrides.mode, ..limits };
 
-        // The blocker may be a long freeze, which these overrides allow.
+        // A blocker from the preflight check may be just a long freeze, which these overrides
+        // allow. So a task that has the time tries to migrate anyway.
         slot.trusts_preflight = slot.is_late;
     }
 
@@ -149,8 +156,8 @@ fn allows_postcopy(policy: &MigrationPolicy) -> bool {
     policy.mode == MigrationMode::PostCopy || policy.on_timeout == OnTimeout::PostCopy
 }
 
-/// Without a `target`, assumes the cheapest. The size of a task's other files is known only from
-/// its last migration.
+/// Estimates how many bytes a task's migration sends, and how long one pass over them takes.
+/// Without a `target`, assumes the node that lacks the least of the volumes, and a typical link.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub(super) fn estimate(
     snapshot: &ClusterSnapshot<'_>,
@@ -166,9 +173,12 @@ pub(super) fn estimate(
     };
     let rate = policy(state, task).bandwidth.map_or(rate, |limit| limit.0.min(rate));
 
-    let last = finished(state).find(|migration| migration.task == task.id);
-    let file_bytes =
-        last.map_or(0, |last| last.stats.bytes.files).saturating_sub(volumes.used_bytes());
+    // The size of the files outside of volumes is known only from the task's last migration, whose
+    // count includes the volumes.
+    let last_migration = finished(state).find(|migration| migration.task == task.id);
+    let file_bytes = last_migration
+        .map_or(0, |last| last.stats.bytes.files)
+        .saturating_sub(volumes.used_bytes());
     let bytes =
         (snapshot.demand(task).memory_bytes as u64).saturating_add(volume_bytes + file_bytes);
 

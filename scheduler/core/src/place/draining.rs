@@ -85,17 +85,19 @@ impl Departure {
 pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPlan {
     let state = snapshot.state();
     let mut plan = DrainPlan::default();
-    let mut blockers = idle_volumes_to_drain(state, node);
-    blockers.extend(
+    // Everything that must leave, by task, each with the reason why it can't, or `None` if it can.
+    let mut outcomes = idle_volumes_to_drain(state, node);
+    outcomes.extend(
         checkpoints_to_copy(state, node).map(|checkpoint| (checkpoint.subject.task.clone(), None)),
     );
 
     let rates = LinkRates::of(state);
     for slot in time_slots(&snapshot, node, state.clock_ms()) {
         let task = slot.task.id.clone();
-        let leaves = check_leaves(&mut snapshot, &slot);
-        blockers.push((task.clone(), leaves.as_ref().err().map(ToString::to_string)));
-        let Ok(Some((how, target))) = leaves else { continue };
+        let decision = check_leaves(&mut snapshot, &slot);
+        outcomes.push((task.clone(), decision.as_ref().err().map(ToString::to_string)));
+        // `Ok(None)` is a task that will leave, but for which there is no target to choose now.
+        let Ok(Some((how, target))) = decision else { continue };
 
         if how == Departure::Migrate {
             let estimate = deadline::estimate(&snapshot, &rates, slot.task, Some(&target));
@@ -104,7 +106,7 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
         plan.fallbacks.extend(fallback(&slot, how).map(|how| (task, how)));
     }
 
-    for (task, blocker) in blockers {
+    for (task, blocker) in outcomes {
         match blocker {
             None => plan.leaving.push(task),
             Some(reason) => plan.blocked.push(BlockedTask { task, reason }),
@@ -257,11 +259,13 @@ pub(crate) fn departure(
         Ok(target) => return Ok((Departure::Migrate, target)),
         Err(refusal) => refusal,
     };
+    // The task will soon be gone or able to migrate, which is better than any fallback.
     if is_transient(state, task, &refusal) {
         return Err(refusal);
     }
 
-    // Decided first, because making room changes the snapshot.
+    // Making room keeps the task's memory, so it is preferred to a restart or a stop. But it
+    // changes the snapshot, so the fallback is decided first.
     let fallback = match restart_target(snapshot, task) {
         Some(target) => Some((Departure::Restart(refusal.to_string()), target)),
         None => stop(state, task, &refusal),
@@ -365,7 +369,12 @@ fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeNam
     ranking.nodes().next().map(|node| node.name.clone())
 }
 
-/// Returns the periodic checkpoint since which a task's changes would be all that has to be sent.
+/// Returns the periodic checkpoint on top of which a task can leave by an incremental checkpoint,
+/// so that only its changes since then have to be sent.
+///
+/// That is its latest one, which must be from the current epoch and still on the task's node. Only
+/// a task at the current revision with `onNodeLoss: restore` leaves this way, and a drain doesn't
+/// try again after a failure.
 fn checkpoint_base(state: &State, task: &Task) -> Option<CheckpointName> {
     let workload = state.workload(&task.id.workload)?;
     let node = state.node_of(task)?;
@@ -376,22 +385,28 @@ fn checkpoint_base(state: &State, task: &Task) -> Option<CheckpointName> {
     let periodic: Vec<&Checkpoint> = state
         .checkpoints()
         .values()
-        .filter(|one| one.subject.task == task.id && one.reason == CheckpointOrigin::Policy)
+        .filter(|checkpoint| {
+            checkpoint.subject.task == task.id && checkpoint.reason == CheckpointOrigin::Policy
+        })
         .collect();
-    let has_failed_in_this_drain = periodic.iter().any(|one| {
-        one.is_by_drain() && one.failure.is_some() && one.created_ms >= node.draining_since_ms
+    let has_failed_in_this_drain = periodic.iter().any(|checkpoint| {
+        checkpoint.is_by_drain()
+            && checkpoint.failure.is_some()
+            && checkpoint.created_ms >= node.draining_since_ms
     });
     if has_failed_in_this_drain {
         return None;
     }
 
-    let last = periodic
+    let latest = periodic
         .into_iter()
-        .filter(|one| one.is_ready() && one.epoch == task.epoch && !one.deleted)
-        .max_by_key(|one| one.created_ms)?;
-    let is_usable = last.holders.contains(&node.name)
-        && checkpointing::check(state, &task.id, Some(&last.name)).is_ok();
-    if is_usable { Some(last.name.clone()) } else { None }
+        .filter(|checkpoint| {
+            checkpoint.is_ready() && checkpoint.epoch == task.epoch && !checkpoint.deleted
+        })
+        .max_by_key(|checkpoint| checkpoint.created_ms)?;
+    let is_usable = latest.holders.contains(&node.name)
+        && checkpointing::check(state, &task.id, Some(&latest.name)).is_ok();
+    if is_usable { Some(latest.name.clone()) } else { None }
 }
 
 /// Whether a schedulable node has yet to clean up after an earlier migration of the task.

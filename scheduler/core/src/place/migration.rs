@@ -132,14 +132,15 @@ pub(crate) fn migration_constraints<'a>(
     let mut needs = TaskRequirements::to_migrate(state, task, template, restore);
     needs.volumes = snapshot.volumes(task);
 
-    // A task may go ahead to a node that only its next revision selects.
-    let next = &state.require_workload(&id.workload)?.spec.template.node_selector;
+    // During an update, the task may migrate to a requested node that only the workload's latest
+    // revision selects, so that it is replaced there.
+    let latest_selector = &state.require_workload(&id.workload)?.spec.template.node_selector;
     if request
         .target
         .and_then(|name| state.node(name))
-        .is_some_and(|node| super::check_selector(next, node).is_ok())
+        .is_some_and(|node| super::check_selector(latest_selector, node).is_ok())
     {
-        needs.selector.clone_from(next);
+        needs.selector.clone_from(latest_selector);
     }
 
     let mut constraints = Constraints::new(snapshot, &id.workload, needs);
@@ -177,6 +178,8 @@ pub(crate) fn check_migrations(
         };
         let feasible =
             check_migration(&snapshot, MigrationRequest { task: id, target, overrides })?;
+        // The leader found no target for this task. That is refused only after the check above,
+        // whose error says why.
         if matches!(selection, TargetSelection::Chosen(_)) && target.is_none() {
             return Err(Refusal::Stale { what: format!("no node can run {id}") });
         }

@@ -125,6 +125,7 @@ fn score<'a>(
     let mut added_cost = 0;
     if let Some(before) = snapshot.load(name) {
         let after = before.with(&constraints.demand);
+        // Rounding to hundredths of a core lets the later criteria decide between similar nodes.
         added_cost = millis(recent_cost(&after) - recent_cost(before)) / 10;
         load_permille = load_permille.max(after.utilization_permille());
     }

@@ -32,18 +32,22 @@ pub(crate) fn replacement(
     task: &Task,
 ) -> Result<Replacement, String> {
     let state = snapshot.state();
-    let mut after = snapshot.clone();
-    after.remove(task);
+    let mut without_task = snapshot.clone();
+    without_task.remove(task);
 
-    let constraints = start_constraints(&after, task, &workload.spec);
+    let constraints = start_constraints(&without_task, task, &workload.spec);
+    // Best case: the successor fits somewhere once the task has stopped. Its own node is tried
+    // first.
     let mut nodes = state.node_of(task).into_iter().chain(state.nodes().values());
     if let Some(node) =
-        nodes.find(|node| constraints.check(&after, node, Horizon::AfterDepartures).is_ok())
+        nodes.find(|node| constraints.check(&without_task, node, Horizon::AfterDepartures).is_ok())
     {
         return Ok(Replacement::Stop(node.name.clone()));
     }
 
-    if let Some(target) = volume_destination(&after, task, &workload.spec) {
+    // The successor may fit on another node if the volumes go there. A migration takes them along
+    // while the task runs. Otherwise they move after it has stopped.
+    if let Some(target) = volume_destination(&without_task, task, &workload.spec) {
         let request = MigrationRequest { target: Some(&target), ..MigrationRequest::new(&task.id) };
         let can_migrate = check_migration(snapshot, request).is_ok()
             && check_preflight(task).is_ok()
@@ -56,12 +60,14 @@ pub(crate) fn replacement(
         });
     }
 
-    match Room::find(&mut after, task, &constraints) {
+    // Other tasks must leave. Migrations are started now, but a preemption is left to the
+    // successor, once it is pending.
+    match Room::find(&mut without_task, task, &constraints) {
         Some(room) if room.victims.is_empty() => Ok(Replacement::MakeRoom(room)),
         Some(room) => Ok(Replacement::Stop(room.node)),
         None => Err(format!(
             "not replaced, because its successor couldn't start: {}",
-            Ranking::new(&after, constraints).tally()
+            Ranking::new(&without_task, constraints).tally()
         )),
     }
 }
@@ -95,10 +101,14 @@ pub(crate) fn volume_destination(
     }
 
     let mut constraints = start_constraints(snapshot, task, spec);
+    // Rank the nodes as if the volumes didn't pin the task. If they don't anyway, they needn't
+    // move.
     constraints.needs.pinned.take()?;
     let ranking = Ranking::new(snapshot, constraints);
-    let others = ranking.nodes().filter(|node| node.name != volume.node && group.fits(node));
+    let candidates = ranking.nodes().filter(|node| node.name != volume.node && group.fits(node));
     let preferred = group.destination().or(group.replica_node());
 
-    Some(others.min_by_key(|node| Some(&node.name) != preferred)?.name.clone())
+    // `false` sorts first, so this is the preferred node if it is a candidate, and else the best
+    // one.
+    Some(candidates.min_by_key(|node| Some(&node.name) != preferred)?.name.clone())
 }

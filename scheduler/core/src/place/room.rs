@@ -31,13 +31,15 @@ impl Room {
         task: &Task,
         constraints: &Constraints,
     ) -> Option<Room> {
+        // Failed searches are costly, and in a full cluster the next would probably fail too.
         if snapshot.failed_searches >= FAILED_SEARCHES_MAX {
             return None;
         }
         snapshot.remove_stopping();
 
         let state = snapshot.state();
-        let mut nodes = Vec::new();
+        // Collect the nodes where only other tasks are in the way, the least reserved first.
+        let mut crowded_nodes = Vec::new();
         for node in state
             .nodes()
             .values()
@@ -49,21 +51,22 @@ impl Room {
                     if shortfall(&blocker).is_some()
                         && constraints.needs.amounts.fits(node.info.allocatable()) =>
                 {
-                    nodes.push(node)
+                    crowded_nodes.push(node)
                 }
                 Err(_) => {}
             }
         }
-        nodes.sort_by_cached_key(|node| {
+        crowded_nodes.sort_by_cached_key(|node| {
             snapshot
                 .reserved(&node.name, Horizon::AfterDepartures)
                 .permille(node.info.allocatable())
         });
 
-        for priority in [i32::MIN, state.priority_of(task)] {
-            for node in nodes.iter().take(NODES_TRIED) {
+        // No priority is below `i32::MIN`, so the first round preempts nothing.
+        for preempt_below in [i32::MIN, state.priority_of(task)] {
+            for node in crowded_nodes.iter().take(NODES_TRIED) {
                 if let Some(room) =
-                    Room::vacate(snapshot.clone(), task, constraints, node, priority)
+                    Room::vacate(snapshot.clone(), task, constraints, node, preempt_below)
                 {
                     return Some(room);
                 }
@@ -92,13 +95,15 @@ impl Room {
         Room { node: node.name.clone(), migrations: Vec::new(), victims: Vec::new() }
     }
 
-    /// Only tasks below `priority` are preempted.
+    /// Takes tasks off `node`, one at a time, until `task` fits. Each migrates if one can, and
+    /// otherwise one with a priority below `preempt_below` is preempted. Returns `None` if neither
+    /// is possible, or if too many would have to leave.
     fn vacate(
         mut trial: ClusterSnapshot<'_>,
         task: &Task,
         constraints: &Constraints,
         node: &Node,
-        priority: i32,
+        preempt_below: i32,
     ) -> Option<Room> {
         let state = trial.state();
         let mut budgets = DisruptionBudgets::new(state);
@@ -109,15 +114,15 @@ impl Room {
                 return Some(room);
             };
 
-            let mut others = displaceable(&trial, constraints, node, &blocker);
-            others.retain(|other| {
+            let mut candidates = displaceable(&trial, constraints, node, &blocker);
+            candidates.retain(|other| {
                 other.id != task.id
                     && !trial.is_leaving(other)
                     && !state.is_daemon_task(other)
                     && budgets.allows(other)
             });
 
-            let mut tried = others.iter().take(DISPLACED_MAX);
+            let mut tried = candidates.iter().take(DISPLACED_MAX);
             if let Some((other, target)) =
                 tried.find_map(|other| Some((other, automatic_target(&trial, other)?)))
             {
@@ -125,7 +130,8 @@ impl Room {
                 trial.migrate(other, &target);
                 room.migrations.push((other.id.clone(), target));
             } else {
-                let victim = others.iter().find(|other| state.priority_of(other) < priority)?;
+                let victim =
+                    candidates.iter().find(|other| state.priority_of(other) < preempt_below)?;
                 budgets.take(victim);
                 trial.remove(victim);
                 room.victims.push(victim.id.clone());

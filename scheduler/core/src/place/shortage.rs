@@ -21,47 +21,49 @@ pub(crate) fn capacity_warning(
     replaces: bool,
 ) -> Option<String> {
     let needs = TaskRequirements::of_spec(spec);
+    // For other kinds than services, it is enough that one task fits.
     let wanted = if spec.kind == WorkloadKind::Service { spec.replicas } else { 1 };
-    let mut missing = wanted;
+    let mut unplaced = wanted;
     let mut freed = BTreeMap::<&NodeName, ResourceAmounts>::new();
     for task in
         state.tasks_of(name).filter(|task| !state.is_vacant(task) && !state.has_exited(task))
     {
         if replaces && let Some(node) = &task.node {
             // The replacement task reuses the volumes on this node.
-            let own =
+            let released =
                 ResourceAmounts { disk_bytes: needs.amounts.disk_bytes, ..state.needs(&task.id) };
             let sum = freed.entry(node).or_default();
-            *sum = sum.plus(own);
+            *sum = sum.plus(released);
         } else {
-            missing = missing.saturating_sub(1);
+            unplaced = unplaced.saturating_sub(1);
         }
     }
 
+    // Fill one node after the other with the tasks that still need a place.
     let mut tally = FilterSummary::default();
     for node in state.nodes().values() {
-        if missing == 0 {
+        if unplaced == 0 {
             break;
         }
 
         let mut free = state.free(node).plus(freed.get(&node.name).copied().unwrap_or_default());
-        while missing > 0 {
+        while unplaced > 0 {
             if let Err(blocker) = feasible_with(&needs, node, free) {
                 tally.count(&node.name, blocker);
                 break;
             }
             free = free.minus(needs.amounts);
             // Tasks without requests all fit where one does.
-            missing = if needs.amounts == ResourceAmounts::default() { 0 } else { missing - 1 };
+            unplaced = if needs.amounts == ResourceAmounts::default() { 0 } else { unplaced - 1 };
         }
     }
 
-    match missing {
+    match unplaced {
         0 => None,
-        all if all == wanted => {
+        count if count == wanted => {
             Some(format!("no node can currently run a task of this workload: {tally}"))
         }
-        some => Some(format!("{some} of {wanted} tasks can't currently be scheduled: {tally}")),
+        count => Some(format!("{count} of {wanted} tasks can't currently be scheduled: {tally}")),
     }
 }
 
@@ -123,7 +125,8 @@ fn node_warnings(state: &State, template: &Template) -> Vec<String> {
     warnings
 }
 
-/// Checks a workload's rule about the workload `other`.
+/// Warns if the workload `other`, which the rules `own` of workload `name` refer to, doesn't exist
+/// or has the opposite rule.
 fn affinity_warning(
     state: &State,
     name: &WorkloadName,
@@ -151,9 +154,12 @@ fn affinity_warning(
     ))
 }
 
+/// Warns about a replica count that the autoscaler will override, and about a CPU target that no
+/// task can reach.
 fn autoscaling_warnings(state: &State, spec: &WorkloadSpec) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some(policy) = spec.autoscaling else { return warnings };
+    // Zero replicas turn autoscaling off.
     if spec.replicas == 0 {
         return warnings;
     }

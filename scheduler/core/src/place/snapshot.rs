@@ -77,14 +77,15 @@ impl<'a> ClusterSnapshot<'a> {
             now_ms: state.clock_ms(),
         };
 
-        // The loads may be a few seconds old, so account for migrations started since.
-        let later = state
+        // The loads may be a few seconds old, so account for migrations started since. If the loads
+        // know of none, that is all of them, because `None` is less than any ID.
+        let unaccounted = state
             .migrations()
             .values()
             .rev()
             .take_while(|m| !loads.tasks.is_empty() && Some(m.id) > loads.last_migration);
 
-        for migration in later.filter(|m| m.phase != MigrationPhase::Aborted) {
+        for migration in unaccounted.filter(|m| m.phase != MigrationPhase::Aborted) {
             if let Some(measured) = loads.task(&migration.task) {
                 snapshot.update_load(&migration.source, |load| load.without(&measured.demand));
                 snapshot.update_load(&migration.target, |load| load.with(&measured.demand));

@@ -40,9 +40,11 @@ impl FilterSummary {
     }
 }
 
-/// Returns the item of a `0/3 nodes: ...` summary that a filtered node counts towards: its position
-/// and its text. An insufficient resource is shown with the best node's amounts instead, so its
-/// text only tells resources apart.
+/// Returns the item of a `0/3 nodes: ...` summary that a filtered node counts towards: a number
+/// that only orders the items, and the item's text.
+///
+/// An insufficient resource is shown with the best node's amounts instead. Its text is never shown,
+/// so it is empty unless it has to tell counted resources apart.
 fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
     match blocker {
         PlacementBlocker::Lost => (0, "lost".into()),

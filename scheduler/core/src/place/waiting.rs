@@ -76,7 +76,8 @@ pub(crate) fn silent_reason(node: &NodeName) -> String {
     )
 }
 
-/// Explains what a task on a silent or lost node waits for.
+/// Explains what a task on a silent, cut-off or lost node waits for. Returns `None` if there is
+/// nothing to add to the task's own message.
 fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
     if has_stopped(task) {
         return None;
@@ -95,17 +96,19 @@ fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
     }
 
     let grant = state.epoch_grants().get(&task.id)?;
+    // The node is lost. A task without a lease never restarts elsewhere by itself, so the only way
+    // out is a failover to a replica.
     if !grant.on_node_loss.is_leased() {
-        let replica = &VolumeGroup::of_slot(state, &task.id)?.complete_replica()?.node;
-        let first = if node.off {
+        let replica_node = &VolumeGroup::of_slot(state, &task.id)?.complete_replica()?.node;
+        let first_step = if node.off {
             String::new()
         } else {
             format!("if the machine is off, run `clusterctl node off {name}`, and then ")
         };
 
         return Some(format!(
-            "{name} is lost; {first}run `clusterctl volume failover {:#}` to use the replica on \
-             {replica}",
+            "{name} is lost; {first_step}run `clusterctl volume failover {:#}` to use the replica \
+             on {replica_node}",
             task.id
         ));
     }
@@ -178,6 +181,7 @@ fn capacity_reason(state: &State, task: &Task, needs: TaskRequirements) -> Optio
     let mut snapshot = ClusterSnapshot::new(state);
     let constraints = Constraints::new(&snapshot, &task.id.workload, needs);
 
+    // A task for which others were preempted waits for that node, whatever is free elsewhere.
     if let Some((node, when)) = constraints.reserve_nominated(&mut snapshot, task) {
         return match when {
             Horizon::Now => None,

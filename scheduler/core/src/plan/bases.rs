@@ -11,6 +11,8 @@ use crate::state::State;
 /// How long a base is kept, unless a maintenance is still open.
 const BASE_LIFETIME_MS: u64 = 24 * 3_600_000;
 
+/// Discards the unused bases that have expired or whose space is needed. A base is an outdated copy
+/// of a volume, kept so that a later migration to its node has less to send.
 pub(super) fn plan_discards(state: &State, now_ms: u64, plan: &mut Plan) {
     let mut unused = Vec::new();
     for volume in state.volumes().records().values() {
@@ -22,6 +24,8 @@ pub(super) fn plan_discards(state: &State, now_ms: u64, plan: &mut Plan) {
         );
     }
 
+    // Unused bases reserve no disk space, so they stay only as far as the unreserved space covers
+    // them. The most recently used get it first.
     unused.sort_by_key(|(since_ms, ..)| Reverse(*since_ms));
 
     let mut free_bytes = BTreeMap::new();

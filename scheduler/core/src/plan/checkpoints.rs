@@ -58,14 +58,17 @@ pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
         }
     }
 
-    let all = checkpoints_by_task(state);
+    let by_task = checkpoints_by_task(state);
     for (task, policy) in tasks_with_policy(state) {
-        let Some(made) = all.get(&task.id) else { continue };
-        let ready: Vec<&Checkpoint> =
-            made.iter().copied().filter(|one| one.is_ready() && is_available(state, one)).collect();
+        let Some(oldest_first) = by_task.get(&task.id) else { continue };
+        let restorable: Vec<&Checkpoint> = oldest_first
+            .iter()
+            .copied()
+            .filter(|checkpoint| checkpoint.is_ready() && is_available(state, checkpoint))
+            .collect();
 
-        let surplus = ready.len().saturating_sub(policy.keep as usize);
-        for oldest in ready.into_iter().take(surplus) {
+        let surplus = restorable.len().saturating_sub(policy.keep as usize);
+        for oldest in restorable.into_iter().take(surplus) {
             let reason = format!("the workload's checkpoint policy keeps only {}", policy.keep);
             unwanted.push((oldest, reason));
         }
@@ -137,14 +140,15 @@ fn is_due(task: &Task, policy: CheckpointPolicy, made: &[&Checkpoint], now_ms: u
 }
 
 /// Plans a task's next periodic checkpoint. Returns `false` if none can be taken now.
+/// `earlier` has its periodic checkpoints so far, newest last.
 fn plan_next(
     state: &State,
     task: &Task,
     policy: CheckpointPolicy,
-    made: &[&Checkpoint],
+    earlier: &[&Checkpoint],
     plan: &mut Plan,
 ) -> bool {
-    let base = base(state, task, policy, made);
+    let base = base(state, task, policy, earlier);
     if check(state, &task.id, base.as_ref()).is_err() {
         return false;
     }

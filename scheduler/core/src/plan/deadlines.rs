@@ -30,6 +30,7 @@ pub(super) fn plan_timeouts(state: &State, now_ms: u64, config: &PlannerConfig, 
             continue;
         }
 
+        // Progress restarts the timeout, so it is looked at before the deadline.
         if let Some(op) = members.iter().find_map(|member| extension(state, member, now_ms, config))
         {
             plan.push(op, "the migration is making progress");
@@ -77,11 +78,11 @@ fn is_source_lost_too_long(state: &State, migration: &Migration, now_ms: u64) ->
 
 /// Builds the failure message of a timed-out migration: which phase wasn't reached and, if known,
 /// why.
-fn failure_message(state: &State, late: &Migration) -> String {
-    let Migration { source, target, params, phase, .. } = late;
-    let limit = |ms| humantime::format_duration(Duration::from_millis(ms));
-    let timeout = limit(params.timeout_ms);
-    let frozen = limit(params.freeze_timeout_ms(late.forced));
+fn failure_message(state: &State, migration: &Migration) -> String {
+    let Migration { source, target, params, phase, .. } = migration;
+    let format_ms = |ms| humantime::format_duration(Duration::from_millis(ms));
+    let timeout = format_ms(params.timeout_ms);
+    let freeze_timeout = format_ms(params.freeze_timeout_ms(migration.forced));
 
     if !state.is_ready(source) {
         return format!(
@@ -89,17 +90,24 @@ fn failure_message(state: &State, late: &Migration) -> String {
         );
     }
 
-    if late.forced && *phase < MigrationPhase::Frozen {
-        let forced = limit(params.forced_timeout_ms());
-        return format!("timed out: not frozen within {forced} of being forced (phase {phase:?})");
+    if migration.forced && *phase < MigrationPhase::Frozen {
+        let forced_timeout = format_ms(params.forced_timeout_ms());
+        return format!(
+            "timed out: not frozen within {forced_timeout} of being forced (phase {phase:?})"
+        );
     }
 
     match phase {
         MigrationPhase::Frozen | MigrationPhase::Restored if params.max_downtime_ms.is_some() => {
-            format!("timed out: the freeze exceeded the maxDowntime of {frozen} (phase {phase:?})")
+            format!(
+                "timed out: the freeze exceeded the maxDowntime of {freeze_timeout} \
+                 (phase {phase:?})"
+            )
         }
         MigrationPhase::Frozen | MigrationPhase::Restored => {
-            format!("timed out: not committed within {frozen} of the freeze (phase {phase:?})")
+            format!(
+                "timed out: not committed within {freeze_timeout} of the freeze (phase {phase:?})"
+            )
         }
         MigrationPhase::PreCopy if params.is_stall_timeout => format!(
             "timed out: pre-copy made no progress for {timeout}; check the disks of {source} and \

@@ -30,6 +30,8 @@ const DEADLINE_RETRY_MS: u64 = 1000;
 /// For how long a failed migration confirms a blocker.
 const CONFIRMED_MS: u64 = 60_000;
 
+/// Plans the next steps of all drains. Each task that may leave its node now gets a migration or a
+/// fallback, within the limits on concurrent migrations and its workload's disruption budget.
 pub(super) fn plan_drains<'a>(
     snapshot: &mut ClusterSnapshot<'a>,
     budgets: &mut DisruptionBudgets<'a>,
@@ -42,30 +44,35 @@ pub(super) fn plan_drains<'a>(
     let draining: Vec<&Node> = state.nodes().values().filter(|node| node.draining).collect();
     let outgoing: Vec<&Migration> =
         draining.iter().flat_map(|node| outgoing(state, &node.name)).collect();
-    let mut planned = 0;
+    let mut planned_in_cluster = 0;
 
     for node in draining {
         plan_restarts_elsewhere(snapshot, node, plan);
         plan_completion(snapshot, node, plan);
         plan_takeovers(state, node, plan);
 
-        let (limit, retry_ms) = pace(state, node, config);
+        let (node_limit, retry_ms) = pace(state, node, config);
         let slots = time_slots(snapshot, &node.name, now_ms);
-        let mut sends_large = slots.iter().any(|slot| fills_link(state, slot));
+        let mut is_sending_large = slots.iter().any(|slot| fills_link(state, slot));
         let mut planned_here = 0;
 
         for slot in slots {
-            // Count the migrations that this task has to wait for.
+            // Count the migrations that this task has to wait for: those just planned, and those in
+            // progress that it doesn't overtake.
             let lane = Lane { is_drain: true, namespace: slot.task.id.namespace() };
-            let awaited = outgoing.iter().filter(|other| !lane.overtakes(other, now_ms));
-            let everywhere = planned + awaited.clone().count();
-            let here = planned_here + awaited.filter(|other| other.source == node.name).count();
+            let not_overtaken = outgoing.iter().filter(|other| !lane.overtakes(other, now_ms));
+            let active_in_cluster = planned_in_cluster + not_overtaken.clone().count();
+            let active_here =
+                planned_here + not_overtaken.filter(|other| other.source == node.name).count();
+            // A drain with a deadline ignores the cluster's limit. It obeys the node's limit only
+            // for migrations, below, so that its fallbacks never wait.
             if node.drain_deadline.is_none()
-                && (here >= limit || everywhere >= config.drain_migrations_max)
+                && (active_here >= node_limit || active_in_cluster >= config.drain_migrations_max)
             {
                 continue;
             }
 
+            // A task pauses after a failed attempt.
             if has_failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms))
                 || !budgets.allows(slot.task)
             {
@@ -74,13 +81,17 @@ pub(super) fn plan_drains<'a>(
 
             let Ok((how, target)) = confirmed_departure(snapshot, &slot, now_ms) else { continue };
             if matches!(how, Departure::Migrate | Departure::MakeRoom(_)) {
-                // A task that is late anyway must not slow down the others.
-                if here >= limit || (slot.is_large() && sends_large) || (slot.is_late && here > 0) {
+                // Large tasks go one at a time, or none might finish. A task that is late anyway
+                // goes alone, so that it doesn't slow down the others.
+                if active_here >= node_limit
+                    || (slot.is_large() && is_sending_large)
+                    || (slot.is_late && active_here > 0)
+                {
                     continue;
                 }
-                planned += 1;
+                planned_in_cluster += 1;
                 planned_here += 1;
-                sends_large |= slot.is_large();
+                is_sending_large |= slot.is_large();
             }
 
             budgets.take(slot.task);
@@ -132,6 +143,11 @@ fn plan_takeovers(state: &State, node: &Node, plan: &mut Plan) {
     }
 }
 
+/// Whether a drain should abort a user's migration, and migrate the task itself.
+///
+/// A drain without a deadline aborts a migration that both predates it and is throttled more than
+/// the workload asks. With a deadline, either is enough, if the migration may run past the
+/// deadline. A migration that has frozen its task is nearly done, and is always left alone.
 fn holds_up_drain(state: &State, node: &Node, migration: &Migration) -> bool {
     if MigrationTrigger::of(migration) != MigrationTrigger::User
         || migration.phase >= MigrationPhase::Frozen
@@ -140,21 +156,23 @@ fn holds_up_drain(state: &State, node: &Node, migration: &Migration) -> bool {
     }
 
     // A later request is the user's way to move a task that the drain can't.
-    let is_earlier = migration
+    let predates_drain = migration
         .history
         .first()
         .is_some_and(|requested| requested.at_ms <= node.draining_since_ms);
-    let own_limit =
-        state.workload(&migration.task.workload).and_then(|one| one.spec.migration.bandwidth);
-    let is_slower = migration.params.bandwidth_bytes_per_s.unwrap_or(u64::MAX)
-        < own_limit.map_or(u64::MAX, |limit| limit.0);
+    // No bandwidth limit counts as the highest one.
+    let workload_limit = state
+        .workload(&migration.task.workload)
+        .and_then(|workload| workload.spec.migration.bandwidth);
+    let is_throttled = migration.params.bandwidth_bytes_per_s.unwrap_or(u64::MAX)
+        < workload_limit.map_or(u64::MAX, |limit| limit.0);
 
     match node.drain_deadline {
         Some(deadline) => {
             let may_be_late = migration.deadline_ms.is_none_or(|end_ms| end_ms > deadline.at_ms);
-            may_be_late && (is_earlier || is_slower)
+            may_be_late && (predates_drain || is_throttled)
         }
-        None => is_earlier && is_slower,
+        None => predates_drain && is_throttled,
     }
 }
 
@@ -177,6 +195,7 @@ fn confirmed_departure(
     }
 }
 
+/// Adds the commands by which a task leaves its node in the way that has been decided.
 fn plan_departure(
     slot: &TimeSlot<'_>,
     (how, target): (Departure, NodeName),

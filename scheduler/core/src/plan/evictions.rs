@@ -46,7 +46,7 @@ pub(super) fn plan_evictions<'a>(
     for node in
         snapshot.state().nodes().values().filter(|node| node.is_responsive() && !node.draining)
     {
-        if let Some(eviction) = suffering(snapshot, node)
+        if let Some(eviction) = affected_by_fault(snapshot, node)
             .or_else(|| overcommitting(snapshot, node))
             .or_else(|| filling_disk(snapshot, node))
             && super::drain::outgoing_migrations(snapshot.state(), &node.name)
@@ -57,7 +57,8 @@ pub(super) fn plan_evictions<'a>(
     }
 }
 
-/// One task leaves in each pass, because that may be enough.
+/// Plans the departure of the first of an eviction's tasks that can migrate or, if none can, of the
+/// first that may restart elsewhere. Only one task leaves in each pass, because that may be enough.
 fn evict_one<'a>(
     snapshot: &mut ClusterSnapshot<'a>,
     budgets: &mut DisruptionBudgets<'a>,
@@ -68,6 +69,7 @@ fn evict_one<'a>(
     tasks.retain(|task| {
         task.desired == DesiredState::Run && !snapshot.is_leaving(task) && budgets.allows(task)
     });
+    // Each attempt ranks all nodes, so their number is bounded.
     tasks.truncate(4 * DISPLACED_MAX);
 
     for task in &tasks {
@@ -95,8 +97,11 @@ fn evict_one<'a>(
     }
 }
 
-/// Returns the command that restarts a task on another node, if the loss of its node would have by
-/// now, or it has no memory to lose.
+/// Returns the command that restarts a task of a faulty node on another node, if that is justified.
+///
+/// A crashing task has no memory to lose, and restarts at once. Any other restarts only if its
+/// workload allows that, it has no prospect of migrating, and the fault has outlasted both
+/// `RESTART_DELAY_MS` and the task's lease.
 fn restart_elsewhere(
     snapshot: &ClusterSnapshot<'_>,
     task: &Task,
@@ -127,6 +132,7 @@ fn restart_elsewhere(
         return None;
     }
 
+    // Stop the task only if another node could run it. Its volumes would move there too.
     let mut constraints = start_constraints(snapshot, task, spec);
     constraints.needs.pinned = None;
     if Ranking::new(snapshot, constraints).nodes().all(|other| other.name == *node) {
@@ -145,10 +151,11 @@ fn may_migrate_soon(snapshot: &ClusterSnapshot<'_>, task: &Task) -> bool {
 
 /// Returns the tasks that depend on a failing probe. Tasks stay if most nodes have the
 /// fault, or they would all rush to the first that recovers.
-fn suffering<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction<'a>> {
+fn affected_by_fault<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction<'a>> {
     let state = snapshot.state();
     for (probe, fault) in state.faults_of(node) {
-        // A migration needs the disk. Without it, the node gives up its lease instead.
+        // A failing disk evicts nothing, because a migration needs the disk: the node gives up its
+        // lease instead. After a reboot (`unprobed`), the recorded faults may be outdated.
         if *probe == NodeProbe::Disk
             || node.unprobed
             || snapshot.now_ms() < fault.since_ms + FAULT_DELAY_MS

@@ -43,6 +43,7 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
     let tasks: Vec<&Task> = state.desired_tasks_of(workload).collect();
 
     let mut run_failure = tasks.iter().find_map(|task| task_failure(state, task, now_ms));
+    // A missed deadline is blamed on the first unfinished task. If there is none, it doesn't count.
     if run_failure.is_none()
         && let Some(unfinished) = tasks.iter().find(|task| !state.is_done(task))
         && let Some(reason) = deadline_failure(workload, run, now_ms)
@@ -72,24 +73,25 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
 /// Returns the failure if a job's task has failed permanently, which fails the whole job run.
 fn task_failure(state: &State, task: &Task, now_ms: u64) -> Option<TaskFailure> {
     let TaskStatus { phase, last_exit, restarts, message, last_transition_ms, .. } = &task.observed;
-    let tried = Duration::from_millis(now_ms.saturating_sub(*last_transition_ms));
-    if *phase == TaskPhase::Failed && tried >= TASK_START_TIMEOUT {
+    let time_in_phase = Duration::from_millis(now_ms.saturating_sub(*last_transition_ms));
+    // `Failed` means that the task couldn't start, which its node keeps retrying.
+    if *phase == TaskPhase::Failed && time_in_phase >= TASK_START_TIMEOUT {
         return Some(failure(&task.id, message.clone()));
     }
 
     let exit = last_exit.filter(|exit| state.is_done(task) && !exit.success())?;
-    let again = match restarts {
+    let restart_note = match restarts {
         0 => String::new(),
         1 => " after 1 restart".into(),
         restarts => format!(" after {restarts} restarts"),
     };
 
-    let how = if message.is_empty() {
+    let cause = if message.is_empty() {
         format!("exited with code {}", exit.code)
     } else {
         message.clone()
     };
-    Some(failure(&task.id, format!("{how}{again}")))
+    Some(failure(&task.id, format!("{cause}{restart_note}")))
 }
 
 fn failure(task: &TaskId, reason: String) -> TaskFailure {
@@ -128,23 +130,24 @@ fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan
     let Some(due_ms) = Schedule::of(cron).ok().and_then(|schedule| schedule.last(now_ms)) else {
         return;
     };
+    // This run has already been started or skipped.
     if due_ms <= workload.scheduled_ms {
         return;
     }
 
     let name = workload.name.clone();
-    let late = Duration::from_millis(now_ms - due_ms);
-    let why = if cron.suspended {
+    let delay = Duration::from_millis(now_ms - due_ms);
+    let skip_reason = if cron.suspended {
         Some("the cron job is suspended".into())
-    } else if late > cron.starting_deadline {
-        let late = humantime::format_duration(Duration::from_secs(late.as_secs()));
-        Some(format!("the run is {late} late because the cluster had no leader"))
+    } else if delay > cron.starting_deadline {
+        let delay = humantime::format_duration(Duration::from_secs(delay.as_secs()));
+        Some(format!("the run is {delay} late because the cluster had no leader"))
     } else if workload.has_active_run() && cron.concurrency_policy == ConcurrencyPolicy::Forbid {
         Some("the previous run is still active".into())
     } else {
         None
     };
-    match why {
+    match skip_reason {
         Some(why) => plan.push(Op::SkipRun { workload: name, due_ms, why: why.clone() }, why),
         None => plan.push(Op::StartRun { workload: name, due_ms }, "the run is due"),
     }

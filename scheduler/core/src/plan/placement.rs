@@ -76,15 +76,16 @@ fn place_pending<'a>(
 
     // A workload's tasks differ only in leftovers from migrations, checkpoints to restore, pinned
     // nodes and floating IPs. Rank the nodes once for all tasks with none of these.
-    let mut common: Option<Ranking<'a>> = None;
+    let mut shared_ranking: Option<Ranking<'a>> = None;
     let state = snapshot.state();
     let mut unplaced = Vec::new();
-    let mut ranked = 0;
+    let mut nodes_reranked = 0;
     for (task, needs) in tasks_to_place(state, workload) {
-        if plan.is_full() || ranked > RANKED_NODES_MAX {
+        if plan.is_full() || nodes_reranked > RANKED_NODES_MAX {
             break;
         }
 
+        // A task for which others were preempted goes to that node, as soon as they have left.
         if task.nominated_node.is_some()
             && let Some((node, when)) = Constraints::new(snapshot, &workload.name, needs.clone())
                 .reserve_nominated(snapshot, task)
@@ -92,16 +93,17 @@ fn place_pending<'a>(
             if when == Horizon::Now {
                 place(task, node.clone(), plan);
             }
-            common = None;
+            // The reservation has changed that node's score.
+            shared_ranking = None;
             continue;
         }
 
-        let is_common = needs.leftovers.is_empty()
+        let can_share_ranking = needs.leftovers.is_empty()
             && needs.restore.is_none()
             && needs.pinned.is_none()
             && needs.floating_ip == Ok(None);
-        let mut ranking = match common.take() {
-            Some(ranking) if is_common => ranking,
+        let mut ranking = match shared_ranking.take() {
+            Some(ranking) if can_share_ranking => ranking,
             _ => Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs)),
         };
 
@@ -118,9 +120,9 @@ fn place_pending<'a>(
         }
 
         if is_outdated {
-            ranked += state.nodes().len();
-        } else if is_common {
-            common = Some(ranking);
+            nodes_reranked += state.nodes().len();
+        } else if can_share_ranking {
+            shared_ranking = Some(ranking);
         }
     }
 
@@ -140,12 +142,17 @@ fn plan_volume_move(
 ) {
     let state = snapshot.state();
     let Some(PinnedNode { node, volume: Some(id) }) = &constraints.needs.pinned else { return };
+    // A node under maintenance is expected back, so its volumes stay.
     let Some(node) = state.node(node).filter(|node| node.outage.is_none()) else { return };
     let Err(blocker) = constraints.check(snapshot, node, Horizon::AfterDepartures) else { return };
 
-    let may_pass =
+    // Give the balancer time to free capacity, or the node to clean up after an earlier migration.
+    // Both are quicker than copying the volumes.
+    let may_be_temporary =
         shortfall(&blocker).is_some() || matches!(blocker, PlacementBlocker::Leftover { .. });
-    if may_pass && snapshot.now_ms() < task.observed.last_transition_ms + VOLUME_MOVE_DELAY_MS {
+    if may_be_temporary
+        && snapshot.now_ms() < task.observed.last_transition_ms + VOLUME_MOVE_DELAY_MS
+    {
         return;
     }
 

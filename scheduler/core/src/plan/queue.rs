@@ -14,8 +14,12 @@ use crate::command::{Command, Op};
 use crate::migration_group::{self, Lane, LimitScope};
 use crate::state::State;
 
+/// Starts the queued migrations whose nodes and links are below their limits, and aborts those that
+/// can no longer start. A *lane* is the queue of one namespace's drains, or of its other
+/// migrations. A *scope* is a node or a link.
 pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
-    let mut busy_by_lane = BTreeMap::new();
+    let mut in_progress_by_lane = BTreeMap::new();
+    // The migrations that this pass starts. They count for every lane.
     let mut admitted: BTreeMap<LimitScope<'_>, u32> = BTreeMap::new();
 
     // Nodes and links that an earlier migration of the lane is queued for.
@@ -32,22 +36,22 @@ pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig
         }
 
         let lane = Lane::of(first);
-        let busy = busy_by_lane
+        let in_progress = in_progress_by_lane
             .entry(lane)
             .or_insert_with(|| migration_group::in_progress(state, lane, now_ms));
         let waited_for = waited_for_by_lane.entry(lane).or_default();
         let scopes = migration_group::limit_scopes(members.iter().copied());
-        let mut full = Vec::new();
+        let mut blocked_scopes = Vec::new();
         for &scope in &scopes {
-            let taken = busy.get(&scope).unwrap_or(&0) + admitted.get(&scope).unwrap_or(&0);
+            let taken = in_progress.get(&scope).unwrap_or(&0) + admitted.get(&scope).unwrap_or(&0);
             if waited_for.contains(&scope) || taken >= config.limit(state, scope) {
-                full.push(scope);
+                blocked_scopes.push(scope);
             }
         }
 
-        if !full.is_empty() {
+        if !blocked_scopes.is_empty() {
             // A migration that only waits for a link doesn't hold up the other links of its nodes.
-            let links_only = full.into_iter().all(LimitScope::is_link);
+            let links_only = blocked_scopes.into_iter().all(LimitScope::is_link);
             waited_for.extend(scopes.into_iter().filter(|scope| !links_only || scope.is_link()));
             continue;
         }

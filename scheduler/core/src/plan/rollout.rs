@@ -28,14 +28,16 @@ use crate::place::replacing::{Replacement, replacement, start_constraints};
 use crate::place::waiting::{PendingReasons, pending_reason};
 use crate::state::State;
 
+/// Plans the next step of each workload's rolling update.
 pub(super) fn plan_updates<'a>(
     mut snapshot: ClusterSnapshot<'a>,
     budgets: &mut DisruptionBudgets<'a>,
     plan: &mut Plan,
 ) {
     let state = snapshot.state();
-    let is_updated = |workload: &&Workload| !workload.deleting && !workload.spec.kind.is_job();
-    for workload in state.unsettled().filter(is_updated) {
+    let has_rolling_updates =
+        |workload: &&Workload| !workload.deleting && !workload.spec.kind.is_job();
+    for workload in state.unsettled().filter(has_rolling_updates) {
         let update = Update { state, workload, now_ms: snapshot.now_ms() };
         match update.next() {
             UpdateAction::Wait => {}
@@ -44,6 +46,8 @@ pub(super) fn plan_updates<'a>(
                     if let Err(why) =
                         plan_replacement(&mut snapshot, budgets, (workload, task), plan)
                     {
+                        // The task keeps running, and the next pass tries again, until the progress
+                        // deadline fails the update.
                         if update.has_stalled() {
                             plan_failure(workload, failure(task, &why), plan);
                         }
@@ -70,6 +74,8 @@ fn plan_replacement<'a>(
     (workload, task): (&Workload, &'a Task),
     plan: &mut Plan,
 ) -> Result<(), String> {
+    // A task that serves is stopped only if its successor could start. One that isn't running, or
+    // whose revision has never worked, gets no `step` and is simply stopped.
     let is_serving = workload.rollout.is_some() && task.observed.phase == TaskPhase::Running;
     let step = if is_serving { Some(replacement(snapshot, workload, task)?) } else { None };
 
@@ -148,31 +154,36 @@ struct Update<'a> {
 }
 
 impl<'a> Update<'a> {
+    /// Decides what the rolling update does now.
     fn next(&self) -> UpdateAction<'a> {
         if self.workload.rollout.is_some_and(|rollout| rollout.paused) {
             return UpdateAction::Wait;
         }
 
         // The update doesn't wait for tasks that have no node to run on.
-        let mut reasons = PendingReasons::new(self.state);
-        let (away, there): (Vec<&Task>, Vec<&Task>) =
+        let mut pending_reasons = PendingReasons::new(self.state);
+        let (unplaceable, awaited): (Vec<&Task>, Vec<&Task>) =
             self.state.desired_tasks_of(self.workload).rev().partition(|task| {
                 self.is_unavailable_daemon(task)
-                    || (self.was_pending(task) && reasons.is_stuck(task))
+                    || (self.was_pending(task) && pending_reasons.is_stuck(task))
             });
-        let expected = self.workload.wanted() - u32::try_from(away.len()).unwrap_or(0);
+        let expected = self.workload.wanted() - u32::try_from(unplaceable.len()).unwrap_or(0);
 
+        // If no task can be placed at all, the update can't succeed, and fails at its deadline. A
+        // daemon just waits for its nodes.
         if expected == 0
-            && let Some(task) = away.first().filter(|task| !self.state.is_daemon_task(task))
+            && let Some(task) = unplaceable.first().filter(|task| !self.state.is_daemon_task(task))
         {
             return self.deadline_failure(task).map_or(UpdateAction::Wait, UpdateAction::Fail);
         }
 
         let mut old = Vec::new();
+        // Every expected slot counts as in progress until its task turns out not to be. That
+        // includes the slots whose task doesn't exist yet.
         let mut progressing = expected;
         let mut steady = 0;
-        let mut unsteady = None;
-        for task in there {
+        let mut running_but_unsteady = None;
+        for task in awaited {
             match self.slot_status(task) {
                 SlotStatus::Failed(failure) => return UpdateAction::Fail(failure),
                 SlotStatus::Old { task, ready } => old.push((task, ready)),
@@ -182,7 +193,7 @@ impl<'a> Update<'a> {
                 SlotStatus::Steady => {}
                 SlotStatus::Progressing => {
                     if self.runs_new_revision(task) {
-                        unsteady = Some(task);
+                        running_but_unsteady = Some(task);
                     }
                     continue;
                 }
@@ -191,16 +202,20 @@ impl<'a> Update<'a> {
             progressing -= 1;
         }
 
+        // An update that has skipped tasks is complete only if at least one shows that the revision
+        // works.
         let is_complete =
-            steady == expected - self.workload.surge() && (steady > 0 || away.is_empty());
+            steady == expected - self.workload.surge() && (steady > 0 || unplaceable.is_empty());
         if is_complete && self.workload.rollout.is_some() {
             return UpdateAction::Settle;
         }
 
         let action =
             if old.is_empty() { UpdateAction::Wait } else { self.replace(&old, progressing) };
+        // A task whose readiness flaps never misses a deadline of its own, and would hold the
+        // update up forever.
         if matches!(action, UpdateAction::Wait)
-            && let Some(task) = unsteady
+            && let Some(task) = running_but_unsteady
             && let Some(failure) = self.flapping_failure(task)
         {
             return UpdateAction::Fail(failure);
@@ -292,10 +307,11 @@ impl<'a> Update<'a> {
         is_lost || (self.state.is_vacant(task) && task.observed.phase == TaskPhase::Pending)
     }
 
+    /// Classifies a task for the rolling update.
     fn slot_status(&self, task: &'a Task) -> SlotStatus<'a> {
-        let vacant = self.state.is_vacant(task) && !self.state.is_done(task);
+        let needs_node = self.state.is_vacant(task) && !self.state.is_done(task);
         if task.suspended.is_some() {
-            // The task was suspended by a checkpoint and won't make progress.
+            // A checkpoint has suspended the task, so the update waits only until it has stopped.
             return if task.observed.phase == TaskPhase::Stopped {
                 SlotStatus::Steady
             } else {
@@ -303,11 +319,11 @@ impl<'a> Update<'a> {
             };
         }
 
-        if task.desired == DesiredState::Stop && !vacant {
+        if task.desired == DesiredState::Stop && !needs_node {
             return SlotStatus::Progressing;
         }
 
-        match (vacant, task.revision == self.workload.revision) {
+        match (needs_node, task.revision == self.workload.revision) {
             // The task was replaced or is a surge task, and has no node yet. Other tasks without a
             // node say nothing about the revision's health.
             (true, _) if task.observed.phase == TaskPhase::Stopped || self.is_surge(task) => {

@@ -105,18 +105,23 @@ impl<'a> ReplicaPlanner<'a, '_> {
     /// missing or lags too far behind.
     fn plan_required_replica(&mut self, group: &VolumeGroup<'a>) {
         let id = group.first().id.clone();
-        let target = self.target(group);
-        let usable = target.filter(|node| self.may_keep_replica(group, node));
+        let replica_node = self.target(group);
+        let keepable = replica_node.filter(|node| self.may_keep_replica(group, node));
 
-        // A replica on a node where the task can't start is better than none, until another node is
-        // free.
-        if !usable.is_some_and(|node| group.suits(node))
+        // Look for another node unless the replica can stay and its task could start there
+        // (`suits`). A replica that can stay moves only to a node that suits the task. Without one,
+        // any node is better than none.
+        if !keepable.is_some_and(|node| group.suits(node))
             && let Some(node) = self.choose(group, |node| {
-                node.is_schedulable() && group.fits(node) && (usable.is_none() || group.suits(node))
+                node.is_schedulable()
+                    && group.fits(node)
+                    && (keepable.is_none() || group.suits(node))
             })
         {
-            let reason = match target {
-                Some(old) if usable.is_some() => format!("the task couldn't start on {}", old.name),
+            let reason = match replica_node {
+                Some(old) if keepable.is_some() => {
+                    format!("the task couldn't start on {}", old.name)
+                }
                 Some(old) => format!("{} is lost, draining or low on disk space", old.name),
                 None => "the volume needs a replica".into(),
             };
@@ -166,6 +171,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
 
     /// Chooses the node for a volume replica. Prefers nodes that could run the volume's task, then
     /// those with a partial replica or a base, then those with the fewest volume replicas.
+    /// Reserves the disk space there.
     fn choose(
         &mut self,
         group: &VolumeGroup<'a>,
@@ -182,9 +188,9 @@ impl<'a> ReplicaPlanner<'a, '_> {
                 free.disk_bytes >= group.bytes_needed_on(&node.name)
             })
             .min_by_key(|node| {
-                let has_part = group.volumes().any(|volume| volume.copy_on(&node.name).is_some());
+                let has_copy = group.volumes().any(|volume| volume.copy_on(&node.name).is_some());
                 let replica_count = counts.get(&node.name).copied().unwrap_or(0);
-                (!group.suits(node), !has_part, replica_count, &node.name)
+                (!group.suits(node), !has_copy, replica_count, &node.name)
             })?;
         *counts.entry(&best.name).or_default() += group.volumes().count();
         self.snapshot.reserve_disk(&best.name, group.bytes_needed_on(&best.name));

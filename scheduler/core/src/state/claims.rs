@@ -103,25 +103,29 @@ impl ClaimIndex {
 }
 
 /// Returns a workload's claims, each with its holder.
+/// Two workloads conflict over a claim only if their holders differ.
 fn claims_of(Workload { name, spec, .. }: &Workload) -> BTreeSet<(Claim, Arc<str>)> {
-    let mut own = vec![Claim::Namespace(name.namespace().into())];
-    own.extend(spec.template.sources().map(|source| Claim::Secret(source.id.clone())));
-    own.extend(
+    let mut held_by_workload = vec![Claim::Namespace(name.namespace().into())];
+    held_by_workload.extend(spec.template.sources().map(|source| Claim::Secret(source.id.clone())));
+    held_by_workload.extend(
         spec.template.ports().filter_map(|port| Some(Claim::Port(port.protocol, port.publish?))),
     );
-    own.extend(spec.ingress.iter().map(Claim::of_route));
+    held_by_workload.extend(spec.ingress.iter().map(Claim::of_route));
     if spec.kind == WorkloadKind::Daemon {
-        own.push(Claim::Daemon);
+        held_by_workload.push(Claim::Daemon);
     }
     if spec.template.affinity.names_workloads() {
-        own.push(Claim::Affinity);
+        held_by_workload.push(Claim::Affinity);
     }
     if let Some(FloatingIpRequest::Address(address)) = spec.floating_ip {
-        own.push(Claim::FloatingIp(address));
+        held_by_workload.push(Claim::FloatingIp(address));
     }
 
     let holder = Arc::<str>::from(name.as_str());
-    let mut claims: BTreeSet<_> = own.into_iter().map(|claim| (claim, holder.clone())).collect();
+    let mut claims: BTreeSet<_> =
+        held_by_workload.into_iter().map(|claim| (claim, holder.clone())).collect();
+    // The workloads of a namespace may share a host, and those with the same TLS settings its
+    // certificate.
     for route in &spec.ingress {
         claims.insert((Claim::Host(route.host.clone()), name.namespace().into()));
         claims.insert((Claim::Certificate(route.host.clone()), tls_settings(route).into()));

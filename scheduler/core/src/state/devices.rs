@@ -61,26 +61,29 @@ impl DeviceIndex {
     }
 
     /// Finds a little-used range of `count` numbers that `is_free` accepts, searching from `start`.
+    ///
+    /// The search ends at a range that is used no more than average. If `is_free` accepts none, the
+    /// range at `start` is returned anyway.
     fn least_used(
         &self,
         start: u32,
         count: u32,
         is_free: impl Fn(DeviceRange) -> bool,
     ) -> DeviceRange {
-        let average = self.uses / DEVICE_NUMBERS as usize;
+        let average_uses = self.uses / DEVICE_NUMBERS as usize;
         let mut best = DeviceRange { first: start % DEVICE_NUMBERS, count };
-        let mut fewest = usize::MAX;
+        let mut fewest_uses = usize::MAX;
 
         for step in 0..CANDIDATES {
             let range =
                 DeviceRange { first: start.wrapping_add(step * STRIDE) % DEVICE_NUMBERS, count };
             let uses = self.holders(range).map(<[TaskId]>::len).max().unwrap_or(0);
-            if uses < fewest && is_free(range) {
+            if uses < fewest_uses && is_free(range) {
                 best = range;
-                fewest = uses;
+                fewest_uses = uses;
             }
 
-            if fewest <= average {
+            if fewest_uses <= average_uses {
                 break;
             }
         }

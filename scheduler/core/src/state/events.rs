@@ -114,15 +114,21 @@ impl EventLog {
     pub(super) fn push(&mut self, mut event: Event) -> u64 {
         shorten(&mut event.message, MESSAGE_BYTES_MAX);
         let position = self.kept.get_max().map_or(0, |(last, _)| last + 1);
-        let object = RetentionBucket::new(&event.object, &event);
+        let object_bucket = RetentionBucket::new(&event.object, &event);
         let groups = groups_of(&event);
-        if let Some(earlier) = self.repeated_by(&event, &object).and_then(|at| self.remove(at)) {
+        // A repeated event replaces its last occurrence, and inherits the count. `first_ms` is set
+        // only on an event that has repeated.
+        if let Some(earlier) =
+            self.repeated_by(&event, &object_bucket).and_then(|at| self.remove(at))
+        {
             event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
             event.repeats = earlier.repeats + 1;
         }
 
         self.insert(position, event.into());
-        let surplus: Vec<_> = self.of_object(&object).rev().skip(EVENTS_PER_OBJECT).collect();
+        // Drop the oldest events beyond the limits of the object, its namespace and its kind.
+        let surplus: Vec<_> =
+            self.of_object(&object_bucket).rev().skip(EVENTS_PER_OBJECT).collect();
         for position in surplus {
             self.remove(position);
         }

@@ -130,23 +130,26 @@ impl State {
 
     /// Measures the objects that the current command has changed.
     pub(crate) fn measure_changes(&mut self) {
-        let mut objects = BTreeSet::new();
+        // Tasks count as part of their workload. Events, nodes and migrations have no footprint.
+        let mut to_measure = BTreeSet::new();
         let mut with_changed_tasks = BTreeSet::new();
         for change in &self.changes {
             if let Change::Task(task) = change {
                 with_changed_tasks.insert(&task.workload);
             } else if !matches!(change, Change::Event(_) | Change::Node(_) | Change::Migration(_)) {
-                objects.insert(change.clone());
+                to_measure.insert(change.clone());
             }
         }
 
+        // A task's change affects its workload's footprint only if the number of tasks has changed.
         for workload in with_changed_tasks.into_iter().filter_map(|name| self.workload(name)) {
             if self.counted_tasks(workload) != self.workload_footprint(&workload.name).tasks {
-                objects.insert(Change::Workload(workload.name.clone()));
+                to_measure.insert(Change::Workload(workload.name.clone()));
             }
         }
 
-        for object in objects {
+        for object in to_measure {
+            // A deleted object has an empty footprint.
             let footprint = self.measure(&object).unwrap_or_default();
             self.tables.footprints.record(&object.to_string(), footprint);
         }
@@ -170,28 +173,32 @@ impl State {
         }
     }
 
+    /// Returns a workload's footprint, including the tasks, volumes and periodic checkpoints that
+    /// it will create.
     fn measure_workload(&self, workload: &Workload) -> Footprint {
         let Workload { name, labels, spec, .. } = workload;
         let templates =
             self.tables.templates.get(name).into_iter().flat_map(|revisions| revisions.values());
         let revision_bytes: Vec<u64> = templates.clone().map(stored_bytes).collect();
-        // A rollback brings an earlier revision's volumes back.
-        let volumes =
+        // A rollback brings an earlier revision's volumes back, so the revision with the most
+        // counts.
+        let volumes_per_task =
             templates.map(|template| template.volumes().count()).max().unwrap_or(0) as u64;
 
         // The record of each checkpoint has a copy of the spec, and so does the assignment of each
-        // task.
-        let own_bytes = stored_bytes(labels) + stored_bytes(spec);
-        let copy_bytes = RECORD_BYTES + revision_bytes.iter().copied().fold(own_bytes, u64::max);
+        // task. Each copy is counted at the size of the largest revision.
+        let spec_bytes = stored_bytes(labels) + stored_bytes(spec);
+        let copy_bytes = RECORD_BYTES + revision_bytes.iter().copied().fold(spec_bytes, u64::max);
         let tasks = self.counted_tasks(workload);
         let checkpoints = tasks * spec.checkpoint.map_or(0, |policy| u64::from(policy.keep));
 
+        // The workload is one object, and each of its ingress routes is another.
         let objects = 1 + spec.ingress.len() as u64;
         Footprint {
             tasks,
             bytes: (1 + tasks + checkpoints) * copy_bytes + revision_bytes.iter().sum::<u64>(),
             objects,
-            requested_objects: objects + checkpoints + tasks * volumes,
+            requested_objects: objects + checkpoints + tasks * volumes_per_task,
         }
     }
 

@@ -78,11 +78,13 @@ impl KeeperIndex {
         tables: &StateTables,
         name: &NodeName,
     ) -> BTreeSet<NodeName> {
+        // A ready node can only displace a lower-ranked keeper. A keeper that is no longer ready
+        // leaves a gap, which takes ranking all nodes again.
         let ready = tables.nodes.get(name).is_some_and(Node::is_ready);
         let mut affected = BTreeSet::new();
-        for (reference, before) in &self.images.clone() {
+        for (reference, old_keepers) in &self.images.clone() {
             let Some(image) = tables.images.get(reference) else { continue };
-            let mut keepers = before.clone();
+            let mut keepers = old_keepers.clone();
             match ready {
                 true => insert_ranked(&mut keepers, IMAGE_COPIES, name, |node| {
                     weight(&image.digest, node)
@@ -91,18 +93,18 @@ impl KeeperIndex {
                 false => {}
             }
 
-            let changed = before.iter().filter(|node| !keepers.contains(node));
+            let dropped = old_keepers.iter().filter(|node| !keepers.contains(node));
             affected.extend(
-                changed.chain(keepers.iter().filter(|node| !before.contains(node))).cloned(),
+                dropped.chain(keepers.iter().filter(|node| !old_keepers.contains(node))).cloned(),
             );
-            if keepers != *before {
+            if keepers != *old_keepers {
                 self.images.insert(reference.clone(), keepers);
             }
         }
 
-        for (reference, before) in &self.checkpoints.clone() {
+        for (reference, old_keepers) in &self.checkpoints.clone() {
             let Some(checkpoint) = tables.checkpoints.get(reference) else { continue };
-            let mut keepers = before.clone();
+            let mut keepers = old_keepers.clone();
             match ready {
                 true if is_shared(checkpoint) => {
                     insert_ranked(&mut keepers, CHECKPOINT_COPIES, name, |node| {
@@ -115,7 +117,7 @@ impl KeeperIndex {
                 true | false => {}
             }
 
-            if keepers != *before {
+            if keepers != *old_keepers {
                 self.checkpoints.insert(reference.clone(), keepers);
             }
         }

@@ -103,14 +103,18 @@ impl ReconcileIndex {
         }
     }
 
+    /// Adds a workload to the `unsettled` set or removes it, according to its task counts. A
+    /// workload that no longer exists is settled.
     fn update_settled(&mut self, tables: &StateTables, name: &WorkloadName) {
-        let nothing = TaskCounts::default();
-        let counts = self.counts.get(name).unwrap_or(&nothing);
+        let no_tasks = TaskCounts::default();
+        let counts = self.counts.get(name).unwrap_or(&no_tasks);
         let tasks: u32 = counts.by_revision.values().sum();
         let settled = tables.workloads.get(name).is_none_or(|workload| {
+            // A finished job needs no particular number of tasks, but all that it has must be
+            // settled.
             let wanted = if workload.is_finished() { tasks } else { workload.wanted() };
-            let is_done = workload.rollout.is_none() && !workload.deleting && !has_timer(workload);
-            is_done && counts.settled == wanted && tasks == wanted
+            let is_idle = workload.rollout.is_none() && !workload.deleting && !has_timer(workload);
+            is_idle && counts.settled == wanted && tasks == wanted
         });
 
         if tasks == 0 && self.counts.contains_key(name) {

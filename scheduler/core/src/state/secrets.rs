@@ -143,14 +143,15 @@ impl State {
         }
 
         // Many templates have the same references, so resolve each only once.
-        let distinct: BTreeMap<_, _> = self
+        let distinct_sources: BTreeMap<_, _> = self
             .stored_templates(namespace::of(&id.name))
             .into_iter()
             .flat_map(Template::sources)
             .filter(|source| source.id == *id)
             .map(|source| ((&source.key, source.pin), source))
             .collect();
-        let referenced: BTreeSet<*const SealedValues> = distinct
+        // Versions have no ID, so they are identified by their address within `secret`.
+        let referenced: BTreeSet<*const SealedValues> = distinct_sources
             .values()
             .filter_map(|source| secret.version(source))
             .map(ptr::from_ref)

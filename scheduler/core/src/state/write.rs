@@ -111,7 +111,9 @@ impl State {
         });
     }
 
-    /// Replaces the tables that adoption changes, and rebuilds the indexes.
+    /// Replaces the tables, and rebuilds the indexes. Adoption uses this when it merges the nodes'
+    /// reports into a restored state. Watchers are told what differs, and every node is sent its
+    /// assignment again.
     pub(crate) fn replace_tables(&mut self, tables: StateTables) {
         let old = &self.tables;
         let mut changes = std::mem::take(&mut self.changes);
@@ -166,13 +168,16 @@ impl State {
                 .insert(workload.revision, template.into());
         }
 
-        // A spec restored from a checkpoint contains pins, which apply only to the first revision.
+        // Only the revision's template keeps pins. A spec restored from a checkpoint arrives with
+        // them, but they must not carry over to later revisions.
         workload.spec.template = workload.spec.template.without_pins();
+        // Update the indexes that are derived from the spec.
         let old = self.tables.workloads.get(&name).map(Arc::as_ref);
         self.claims.update(&name, old, Some(&workload));
         old.inspect(|old| hosts::remove(&mut self.hosts, old));
         hosts::add(&mut self.hosts, &workload);
 
+        // Store the workload, and mark the nodes whose assignments depend on what has changed.
         let settings = Arc::new(workload.settings());
         let replication = workload.spec.template.replication();
         let old = self.tables.workloads.insert(name.clone(), workload.into());
@@ -225,8 +230,8 @@ impl State {
         revision: u64,
         to: &Template,
     ) {
-        let Some(adjusted) =
-            self.template(name, revision).map(|present| present.updated_in_place(to))
+        let Some(updated) =
+            self.template(name, revision).map(|current| current.updated_in_place(to))
         else {
             return;
         };
@@ -236,6 +241,8 @@ impl State {
         let migrations =
             self.migrations().values().filter(|migration| migration.task.workload == *name);
         let migrations: Vec<Migration> = migrations.cloned().collect();
+        // What tasks and migrations reserve on a node is computed from the template. It is
+        // therefore subtracted under the old template, and added again under the new one.
         for task in tasks.iter() {
             self.usage.drop_task(&self.tables, task);
         }
@@ -244,7 +251,7 @@ impl State {
             self.usage.drop_migration(&self.tables, migration);
         }
 
-        self.keep_template(name, revision, adjusted.into());
+        self.keep_template(name, revision, updated.into());
         for task in tasks.iter() {
             self.usage.count_task(&self.tables, task);
         }
@@ -305,21 +312,25 @@ impl State {
         self.share_names(&mut task);
 
         let old = self.tables.tasks.get(&task.id).cloned();
+        // Set the fields that follow from the task's previous state. A user's pause ends with the
+        // processes that it has paused.
         task.paused &= old.as_ref().is_some_and(|old| task.keeps_pause_of(old));
+        // `stop_index` is the log index at which the task was first told to stop, or zero.
         task.stop_index = match task.desired {
             DesiredState::Stop if task.stop_index == 0 => self.tables.applied,
             DesiredState::Stop => task.stop_index,
             DesiredState::Run => 0,
         };
 
-        let turned_ms = old
+        let unchanged_since_ms = old
             .as_ref()
             .filter(|old| !is_transition(old, &task))
             .map(|old| old.observed.last_transition_ms);
-        task.observed.last_transition_ms = turned_ms.unwrap_or(self.tables.clock_ms);
+        task.observed.last_transition_ms = unchanged_since_ms.unwrap_or(self.tables.clock_ms);
 
-        let same =
+        let is_same_assignment =
             old.as_ref().is_some_and(|old| assignment_fields(old) == assignment_fields(&task));
+        // Replace the old task's share of each index with the new one's.
         if let Some(old) = &old {
             self.usage.drop_task(&self.tables, old);
             self.progress.drop_task(&self.tables, old);
@@ -334,7 +345,7 @@ impl State {
         self.progress.count_task(&self.tables, &task);
 
         // A status change that only confirms the assignment doesn't affect any node.
-        if !same {
+        if !is_same_assignment {
             for old in old.iter() {
                 self.affect_task(old);
             }
@@ -348,9 +359,10 @@ impl State {
             self.restoring.remove(&id)
         };
 
-        let replaced = old.is_some_and(|old| old.revision != task.revision);
+        let is_new_revision = old.is_some_and(|old| old.revision != task.revision);
         self.tables.tasks.insert(id.clone(), task.into());
-        if replaced {
+        // The task may have been the last user of its old revision's template and images.
+        if is_new_revision {
             self.prune_templates(&id.workload);
             self.affect_superseded_image_holders();
         }

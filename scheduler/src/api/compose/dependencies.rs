@@ -22,21 +22,27 @@ impl Deployment {
         position: usize,
         applied: &[wire::Workload],
     ) -> Result<(), Status> {
+        // Only a workload that comes from a Compose service has `depends_on`.
         let Some(service) = self.project.service(position) else { return Ok(()) };
-        let within = &self.project.converted.name;
-        let name = namespace::qualify(service.manifest.name(), within);
+        let project = &self.project.converted.name;
+        let name = namespace::qualify(service.manifest.name(), project);
 
         for need in &service.depends_on {
-            let awaited = namespace::qualify(&need.workload, within);
-            let Some(other) = applied.iter().find(|one| one.name() == awaited) else { continue };
-            let Err(status) = self.wait_for(other, need.condition).await else { continue };
+            let awaited = namespace::qualify(&need.workload, project);
+            let Some(dependency) = applied.iter().find(|workload| workload.name() == awaited)
+            else {
+                continue;
+            };
+            let Err(status) = self.wait_for(dependency, need.condition).await else { continue };
 
             let why = status.message();
-            let has_failed = matches!(
+            // An optional dependency may fail. Any other error, such as a lost leader, ends the
+            // deployment even so.
+            let is_dependency_at_fault = matches!(
                 Reason::of(&status),
                 Some(Reason::ConditionFailed | Reason::WaitTimeout | Reason::NotFound)
             );
-            if need.required || !has_failed {
+            if need.required || !is_dependency_at_fault {
                 let message = format!(
                     "workload/{name} and the remaining workloads were not applied: failed waiting \
                      for dependency {awaited}: {why}"
@@ -60,18 +66,22 @@ impl Deployment {
     ) -> Result<(), Status> {
         let name = applied.name();
         let revision = applied.status.as_ref().map_or(0, |status| status.revision);
-        let reported = Mutex::new(String::new());
+        let last_reported = Mutex::new(String::new());
 
         let judge = |workload: &wire::Workload, ready: &wire::Condition| {
-            let is_current = workload.status.as_ref().is_some_and(|now| now.revision == revision);
+            // A dependent needn't wait for ready tasks to stay ready for a while (`STABILIZING`).
+            // For `Started`, the tasks needn't be ready at all.
+            let is_current =
+                workload.status.as_ref().is_some_and(|status| status.revision == revision);
             let is_met = (is_current && ready.reason == STABILIZING)
                 || (condition == DependencyCondition::Started
                     && has_started(&self.api.stale_snapshot(), workload, revision));
             let verdict =
                 if is_met { Verdict::Met(String::new()) } else { release(workload, revision) };
 
+            // Tell the client what is being waited for, whenever that changes.
             if let Verdict::Pending(why) = &verdict
-                && std::mem::replace(&mut *reported.lock(), why.clone()) != *why
+                && std::mem::replace(&mut *last_reported.lock(), why.clone()) != *why
             {
                 let message = Some(Message::Waiting(format!("workload/{name}: {why}")));
                 self.out.send_unless_full(wire::ApplyResponse { message });

@@ -55,6 +55,7 @@ impl CheckedProject {
             [project.foreign_objects(state), project.missing_externals(state)].concat(),
         )?;
 
+        // The generated namespace must not replace one that somebody creates in the meantime.
         for (item, origin) in project.items.iter_mut().zip(&project.origins) {
             if matches!(origin, ItemOrigin::Generated(manifest) if manifest.kind() == "Namespace") {
                 item.require_absent();
@@ -136,26 +137,26 @@ impl CheckedProject {
     /// Finds the external secrets and configs that are neither in the project's namespace nor among
     /// the request's documents.
     fn missing_externals(&self, state: &State) -> Vec<Violation> {
-        let within = &self.converted.name;
-        let first = match state.namespace(within) {
+        let project = &self.converted.name;
+        let first_step = match state.namespace(project) {
             Some(_) => String::new(),
-            None => format!("`clusterctl namespace create {within}`, then "),
+            None => format!("`clusterctl namespace create {project}`, then "),
         };
         let defined: Vec<Change> = self.items.iter().map(Item::change).collect();
 
         let mut violations = Vec::new();
-        for wanted in &self.converted.external {
-            let name = wanted.name();
+        for external in &self.converted.external {
+            let name = external.name();
             let kind =
-                if wanted.kind() == "Config" { SecretKind::Config } else { SecretKind::Secret };
-            let id = SecretId { kind, name: namespace::qualify(name, within) };
+                if external.kind() == "Config" { SecretKind::Config } else { SecretKind::Secret };
+            let id = SecretId { kind, name: namespace::qualify(name, project) };
             if state.secret(&id).is_none() && !defined.contains(&Change::Secret(Box::new(id))) {
                 let problem = format!(
-                    "an external {kind} must be in the project's namespace, and {within} has no \
-                     {name}; run {first}`clusterctl -n {within} {kind} create {name} --from-stdin \
-                     KEY`"
+                    "an external {kind} must be in the project's namespace, and {project} has no \
+                     {name}; run {first_step}`clusterctl -n {project} {kind} create {name} \
+                     --from-stdin KEY`"
                 );
-                violations.push(violation(wanted.origin(""), &problem));
+                violations.push(violation(external.origin(""), &problem));
             }
         }
 
@@ -189,39 +190,41 @@ fn definitions(
 ) -> Result<Vec<(Definition, ItemOrigin)>, Status> {
     let generated: Vec<&Manifest> =
         project.secrets.iter().chain(project.public_manifests()).collect();
+    // One object is reserved for the namespace.
     if documents.len() + generated.len() >= DOCUMENTS_MAX {
         return Err(invalid("request", format!("must have fewer than {DOCUMENTS_MAX} objects")));
     }
 
-    let mut all = Vec::new();
+    let mut objects = Vec::new();
     for (i, document) in documents.into_iter().enumerate() {
         let object =
             document.object.ok_or_else(|| invalid(&format!("documents[{i}]"), "is empty"))?;
-        all.push((object, ItemOrigin::Document(i)));
+        objects.push((object, ItemOrigin::Document(i)));
     }
 
-    // If the project's name is invalid, every other manifest would repeat that error.
-    let own_namespace =
+    // Parse the namespace first, and fail at once: if the project's name is invalid, every other
+    // manifest would repeat that error.
+    let generated_namespace =
         parse(&project.namespace).map_err(|violations| ValidationError { violations })?;
-    let defines_namespace = all.iter().any(|(definition, _)| {
+    let defines_namespace = objects.iter().any(|(definition, _)| {
         let (kind, metadata) = manifest::identify(definition);
         key(&kind, &metadata.name) == key("namespace", &project.name)
     });
     if state.namespace(&project.name).is_none() && !defines_namespace {
-        all.insert(0, (own_namespace, ItemOrigin::Generated(project.namespace.clone())));
+        objects.insert(0, (generated_namespace, ItemOrigin::Generated(project.namespace.clone())));
     }
 
     let mut violations = Vec::new();
     for manifest in generated {
         match parse(manifest) {
-            Ok(definition) => all.push((definition, ItemOrigin::Generated(manifest.clone()))),
+            Ok(definition) => objects.push((definition, ItemOrigin::Generated(manifest.clone()))),
             Err(found) => violations.extend(found),
         }
     }
     check_violations(violations)?;
 
-    all.sort_by_key(|(definition, _)| matches!(definition, Definition::Workload(_)));
-    Ok(all)
+    objects.sort_by_key(|(definition, _)| matches!(definition, Definition::Workload(_)));
+    Ok(objects)
 }
 
 /// Validates a generated manifest like one that a user has written.
@@ -252,7 +255,8 @@ fn pin_built_images(
             return check_violations(vec![violation(&build.location, &problem)]);
         }
 
-        for container in containers(definitions).filter(|one| one.image == build.image) {
+        for container in containers(definitions).filter(|container| container.image == build.image)
+        {
             match image {
                 Some(image) => container.image = image.pinned(),
                 // A dry run accepts a missing image only if the pull policy allows pulling it.

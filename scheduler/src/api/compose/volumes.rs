@@ -53,19 +53,21 @@ struct VolumeHandover {
 }
 
 impl VolumePlan {
+    /// Plans which volumes are reassigned. The notes tell the user about those, and about volumes
+    /// that will be created empty.
     pub(super) fn new(project: &CheckedProject, state: &State) -> Result<VolumePlan, Status> {
-        let within = project.converted.name.as_str();
+        let project_name = project.converted.name.as_str();
         let (workloads, documents): (Vec<_>, Vec<_>) =
             project.workloads().partition(|workload| project.generates(&workload.name));
         let wanted: Vec<_> = workloads.iter().map(|one| mounts(&one.name, &one.spec)).collect();
 
         let mut others: Vec<_> = documents.iter().map(|one| mounts(&one.name, &one.spec)).collect();
-        for foreign in state.workloads_in(within).filter(|one| !project.owns(one)) {
+        for foreign in state.workloads_in(project_name).filter(|one| !project.owns(one)) {
             others.push(mounts(&foreign.name, &foreign.spec));
         }
 
-        let existing: Vec<&Volume> = state.volumes_in(within).collect();
-        let handovers = plan_handovers(within, &wanted, &others, &existing)
+        let existing: Vec<&Volume> = state.volumes_in(project_name).collect();
+        let handovers = plan_handovers(project_name, &wanted, &others, &existing)
             .map_err(|problem| Reason::VolumeUnavailable.status(problem))?;
 
         let mut involved = BTreeMap::new();
@@ -86,7 +88,8 @@ impl VolumePlan {
             for mount in workload.spec.template.volumes() {
                 let task = TaskId { workload: workload.name.clone(), slot: 0 };
                 let id = VolumeId { task, name: mount.name.clone() };
-                if state.volume(&id).is_none() && handovers.iter().all(|one| one.to != id) {
+                if state.volume(&id).is_none() && handovers.iter().all(|handover| handover.to != id)
+                {
                     notes.push(format!(
                         "volume/{id} will be created empty (size {}); existing Docker volume data \
                          is not imported",
@@ -133,6 +136,9 @@ fn mounts<'a>(name: &WorkloadName, spec: &'a WorkloadSpec) -> Mounts<'a> {
     (name.clone(), spec.template.volumes().map(|volume| volume.name.as_str()).collect())
 }
 
+/// Finds the project's volumes that their workload no longer mounts, and gives each to the workload
+/// that now mounts a volume of that name. Fails if two volumes would get the same ID.
+///
 /// Only the workloads in `wanted`, which the Compose files define, receive volumes. The `others`
 /// keep those that they mount.
 fn plan_handovers(
@@ -163,6 +169,7 @@ fn plan_handovers(
 
         let task = TaskId { workload: workload.clone(), slot: from.task.slot };
         let to = VolumeId { task, name: from.name.clone() };
+        // The new workload keeps a volume that it already has.
         if existing.iter().any(|other| other.id == to) {
             continue;
         }
@@ -175,9 +182,13 @@ fn plan_handovers(
             ));
         }
 
-        let own = existing.iter().find(|own| own.id.task == to.task && !own.id.is_detached());
-        let chosen = handovers.iter().find(|other| other.to.task == to.task);
-        let node = own.map(|own| &own.node).or(chosen.map(|other| &other.node));
+        // All volumes of a task must be on one node. Prefer the node where the receiving task has a
+        // volume, then the one that an earlier handover has chosen, and otherwise stay.
+        let target_volume =
+            existing.iter().find(|other| other.id.task == to.task && !other.id.is_detached());
+        let earlier_handover = handovers.iter().find(|other| other.to.task == to.task);
+        let node =
+            target_volume.map(|other| &other.node).or(earlier_handover.map(|other| &other.node));
         let node = node.unwrap_or(&volume.node).clone();
         handovers.push(VolumeHandover { from: from.clone(), to, node });
     }
@@ -238,10 +249,12 @@ impl Deployment {
         Ok(plan)
     }
 
+    /// Moves a volume to the handover's node if necessary, and attaches it under its new name.
     async fn hand_over(&self, handover: &VolumeHandover) -> Result<(), Status> {
         let VolumeHandover { from, to, node } = handover;
 
-        // Moving an earlier volume has also moved the rest of its consistency group.
+        // The volume may be there already, because moving an earlier volume also moves the rest of
+        // its consistency group.
         if self.volume(from)?.node != *node {
             let request = Op::MoveVolume { id: from.clone(), node: node.clone() };
             self.api.write(request, WriteOptions::default()).await?;

@@ -42,6 +42,7 @@ pub(super) fn definitions(
         definitions.push(definition("Namespace", NAMESPACE, "spec", json!({}))?);
     }
 
+    // Until the leader writes the routes, Caddy needs a Caddyfile that answers the health check.
     if !exists(SecretKind::Secret, ROUTES_SECRET) {
         let no_routes = format!(
             "{{\n\tadmin off\n}}\n:{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond 404\n}}\n"
@@ -50,6 +51,7 @@ pub(super) fn definitions(
         definitions.push(definition("Secret", ROUTES_SECRET, "data", data)?);
     }
 
+    // A request without options keeps the existing ones.
     let options = options(request);
     if !options.is_empty() || !exists(SecretKind::Config, OPTIONS_CONFIG) {
         let mut data = json!({ OPTIONS_KEY: options.join("\n") + "\n" });
@@ -98,14 +100,16 @@ fn options(request: &wire::EnableIngressRequest) -> Vec<String> {
 }
 
 impl Settings {
-    /// Returns the requested settings. The others stay as they are.
+    /// Returns the ingress's settings. One that the request leaves empty keeps its current value,
+    /// or gets its default if there is no ingress yet.
     fn resolve(state: &State, request: &wire::EnableIngressRequest) -> Result<Settings, Status> {
         let workload = state.workload(&parse_field(WORKLOAD, "name")?);
-        let present = workload.map(|workload| dray_api::spec::write(workload.spec.clone()));
-        let container = present.as_ref().and_then(|spec| spec.template.as_ref()?.containers.last());
+        let current_spec = workload.map(|workload| dray_api::spec::write(workload.spec.clone()));
+        let container =
+            current_spec.as_ref().and_then(|spec| spec.template.as_ref()?.containers.last());
 
         let has_pool = || state.ip_pools().any(|(_, pool)| pool.allows(NAMESPACE));
-        let floating_ip = match (request.floating_ip.as_str(), &present) {
+        let floating_ip = match (request.floating_ip.as_str(), &current_spec) {
             ("none", _) => None,
             // An ingress keeps its address, because DNS points at it.
             ("", Some(spec)) => Some(spec.floating_ip.clone()).filter(|ip| !ip.is_empty()),
@@ -137,8 +141,10 @@ fn node_port(present: Option<&wire::Container>, port: u32, requested: u32) -> u3
     ports.find(|one| one.port == port).and_then(|one| one.publish).unwrap_or(port)
 }
 
+/// Returns the spec of the workload that runs Caddy, as in a manifest.
 fn spec(settings: &Settings) -> Value {
     let port = |port: u16, publish: u32| {
+        // With a floating IP, clients connect to the task itself, so no node's port is published.
         let publish = settings.floating_ip.is_none().then_some(publish);
         json!({ "port": port, "publish": publish })
     };

@@ -66,6 +66,8 @@ where
     C: Fn(&NodeName, Client) -> F,
     F: Future<Output = RpcResult<Streaming<NodeImageEvent>>>,
 {
+    /// Returns the next event and the node that it is from, or `None` at the end. If the current
+    /// node fails, the event is a note, and the following call tries the next node.
     async fn next(&mut self) -> Result<Option<(NodeName, NodeImageEvent)>, Status> {
         let (node, agent) = self.remaining.front().cloned().ok_or_else(no_node)?;
         let status = match self.receive(&node, agent).await {
@@ -78,16 +80,17 @@ where
         if !is_node_failure(&status) {
             return Err(error);
         }
-        let Some((next, _)) = self.remaining.front() else {
+        let Some((next_node, _)) = self.remaining.front() else {
             return Err(error);
         };
 
-        // The advice in a registry's error only applies when no node is left.
+        // A registry's error message has advice that applies only when no node is left, so the note
+        // has just the cause if that is available.
         let cause = match info(&status, CAUSE_KEY) {
             Some(cause) => format!("{node}: {cause}"),
             None => error.message().to_owned(),
         };
-        let note = Event::Note(format!("{cause}; trying {next}"));
+        let note = Event::Note(format!("{cause}; trying {next_node}"));
         Ok(Some((node, NodeImageEvent { event: Some(note) })))
     }
 

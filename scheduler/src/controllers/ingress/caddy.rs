@@ -42,8 +42,10 @@ impl Caddy {
         })
     }
 
-    /// Returns why Caddy refuses a Caddyfile, if it does.
+    /// Runs `caddy validate` in Caddy's container, and returns why it refuses a Caddyfile, if it
+    /// does. `pem` is at `VALIDATED_PEM` meanwhile. An error means that there is no verdict.
     pub(super) async fn validate(&self, caddyfile: &str, pem: &[u8]) -> Result<Option<String>> {
+        // The script gets `pem` on its standard input, and the Caddyfile as `$0`.
         let script = format!(
             "umask 077; cat >{VALIDATED_PEM}; printf %s \"$0\" | caddy validate --adapter \
              caddyfile --config -; code=$?; rm {VALIDATED_PEM}; exit $code"
@@ -54,7 +56,7 @@ impl Caddy {
         let inputs =
             [Input::Start(start), Input::Stdin(pem.to_vec().into()), Input::StdinClosed(true)];
 
-        // The end of the requests would end the command.
+        // The request stream must stay open, because its end would kill the command.
         let requests = tokio_stream::iter(inputs.map(|input| ExecRequest { message: Some(input) }))
             .chain(tokio_stream::pending());
         let run = async {

@@ -28,26 +28,27 @@ pub(super) fn bundle(chain: &[u8], key: &[u8]) -> Option<Vec<u8>> {
 pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
     let (_, pem) = parse_x509_pem(pem).ok().filter(|(_, pem)| pem.label == "CERTIFICATE")?;
     let certificate = pem.parse_x509().ok()?;
-    let alternatives = certificate
+    let alternative_names = certificate
         .subject_alternative_name()
         .ok()?
         .into_iter()
         .flat_map(|names| &names.value.general_names);
 
-    let alternatives = alternatives.filter_map(|name| match name {
+    let alternative_names = alternative_names.filter_map(|name| match name {
         GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => {
             Some(*name)
         }
         _ => None,
     });
 
-    // Caddy decodes more string types than this parser does.
-    let common: Vec<_> = certificate
+    // Caddy decodes more string types than this parser does, so skipping a name that can't be
+    // decoded could hide one that Caddy uses.
+    let common_names: Vec<_> = certificate
         .subject()
         .iter_common_name()
         .map(|name| name.as_str().ok())
         .collect::<Option<_>>()?;
-    let mut names: Vec<_> = alternatives.chain(common).map(str::to_lowercase).collect();
+    let mut names: Vec<_> = alternative_names.chain(common_names).map(str::to_lowercase).collect();
     names.dedup();
 
     names.iter().all(|name| !name.strip_prefix("*.").unwrap_or(name).contains('*')).then_some(names)

@@ -40,6 +40,9 @@ impl Routes {
     }
 
     /// Returns the routes with a section added or replaced, or `None` if they have it already.
+    ///
+    /// A host's section is named `NAMESPACE/HOST`. Fails if a size limit would be exceeded, or if a
+    /// certificate of one namespace would be presented for a host of another.
     pub(super) fn with(&self, name: &str, text: &str, pem: Option<&Pem>) -> Result<Option<Routes>> {
         if self.file.0.get(name).is_some_and(|old| old == text) {
             return Ok(None);
@@ -55,6 +58,7 @@ impl Routes {
         let mut next = self.clone();
         next.file.0.insert(name.into(), text.into());
         next.pems.extend(pem.cloned());
+        // Drop the certificates that no section refers to anymore.
         next.pems.retain(|file, _| next.file.0.values().any(|text| text.contains(file)));
 
         let bytes = next.file.render().len()

@@ -43,18 +43,20 @@ impl Catalog {
     /// Updates the service catalog from the cluster state changes since the last call. Returns
     /// whether the catalog changed.
     pub(super) fn catch_up(&mut self, state: &State, ring: &ChangeRing) -> bool {
-        let before = self.version;
+        let old_version = self.version;
+        // The ring holds only the latest changes. If it no longer reaches back to the last call,
+        // everything is rebuilt.
         let changes = ring.after(self.index).ok();
         let is_behind = changes.is_none();
-        let mut has_new_nodes = is_behind;
-        let mut touched = BTreeSet::new();
-        let mut tasks = BTreeSet::new();
+        let mut nodes_changed = is_behind;
+        let mut to_rebuild = BTreeSet::new();
+        let mut changed_tasks = BTreeSet::new();
 
         for change in changes.into_iter().flatten() {
             match change {
-                Change::Workload(name) => drop(touched.insert(name.clone())),
-                Change::Task(task) => drop(tasks.insert(task)),
-                Change::Node(_) => has_new_nodes = true,
+                Change::Workload(name) => drop(to_rebuild.insert(name.clone())),
+                Change::Task(task) => drop(changed_tasks.insert(task)),
+                Change::Node(_) => nodes_changed = true,
                 Change::Migration(_)
                 | Change::Image(_)
                 | Change::Volume(_)
@@ -66,17 +68,19 @@ impl Catalog {
         }
 
         if self.index == 0 || is_behind {
-            touched.extend(self.services.keys().chain(state.workloads().keys()).cloned());
+            to_rebuild.extend(self.services.keys().chain(state.workloads().keys()).cloned());
         }
 
         self.index = state.applied();
-        for task in tasks {
-            if !touched.contains(&task.workload) && !self.put_member(state, task) {
-                touched.insert(task.workload.clone());
+        // A task's change usually needs only its own member updated, not its workload's whole
+        // entry.
+        for task in changed_tasks {
+            if !to_rebuild.contains(&task.workload) && !self.put_member(state, task) {
+                to_rebuild.insert(task.workload.clone());
             }
         }
 
-        for name in touched {
+        for name in to_rebuild {
             self.put(service(state, &name), name);
         }
 
@@ -84,18 +88,20 @@ impl Catalog {
             self.services.iter().all(|(name, (_, known))| *known == service(state, name))
         );
 
-        if has_new_nodes {
+        if nodes_changed {
             self.put_nodes(catalog_nodes(state));
         }
 
-        self.version != before
+        self.version != old_version
     }
 
     /// Applies one task's change to the service catalog without scanning the workload's other
     /// tasks. Returns `false` if the workload's whole catalog entry must be rebuilt.
     fn put_member(&mut self, state: &State, id: &TaskId) -> bool {
+        // With `unready_fallback`, whether a task gets traffic depends on the other tasks'
+        // readiness.
         let is_independent =
-            state.workload(&id.workload).is_some_and(|one| !one.spec.unready_fallback);
+            state.workload(&id.workload).is_some_and(|workload| !workload.spec.unready_fallback);
         if !is_independent {
             return false;
         }
@@ -153,6 +159,8 @@ impl Catalog {
     /// Returns the changes to the service catalog since version `read`, or `None` if there are
     /// none, and advances `read` to the current version.
     pub(super) fn since(&self, read: &mut Option<CatalogVersion>) -> Option<CatalogChange> {
+        // A node that has read nothing yet, or whose version is too old for incremental changes,
+        // gets the full catalog.
         let known = read.replace(self.version).filter(|known| *known >= self.complete_since);
         if known == Some(self.version) {
             return None;

@@ -40,11 +40,14 @@ impl EndpointMap {
     /// Applies the cluster state changes since the last call. Returns the overlay IP addresses
     /// whose node has changed.
     pub(super) fn catch_up(&mut self, state: &State, ring: &ChangeRing) -> BTreeSet<Ipv4Addr> {
+        // If the ring no longer reaches back to the last call, every task and node counts as
+        // changed.
         let changed = match ring.after(self.index) {
             Ok(changes) => changes.into_iter().cloned().collect(),
             Err(_) => self.everything(state),
         };
-        let mut present: BTreeMap<Change, Option<Location>> = BTreeMap::new();
+        // Only tasks, and nodes whose location has changed, matter. `None` removes a location.
+        let mut new_locations: BTreeMap<Change, Option<Location>> = BTreeMap::new();
 
         for change in changed {
             let location = location_of(state, &change);
@@ -52,19 +55,19 @@ impl EndpointMap {
                 && self.locations.get(&change) != location.as_ref()
             {
                 // A node's tasks change location with the node.
-                present.extend(
+                new_locations.extend(
                     tasks_on(state, name).map(|task| (task.clone(), location_of(state, &task))),
                 );
             } else if !matches!(change, Change::Task(_)) {
                 continue;
             }
 
-            present.insert(change, location);
+            new_locations.insert(change, location);
         }
 
         self.index = state.applied();
         self.position = state.identity().position();
-        self.replace(present)
+        self.replace(new_locations)
     }
 
     /// Returns every task and node that is in the cluster state, or whose address is still in this

@@ -31,7 +31,8 @@ impl SessionService {
         let handle = self.cluster.handle();
         let check = || handle.view(|state| state.identity().check_contains(seen.as_ref()));
         match check() {
-            // A follower's log may legitimately lag.
+            // This scheduler may be a follower, whose log may legitimately lag. Being behind is
+            // judged below, once it is known to lead. `None` clears the node's last rejection.
             Ok(()) | Err(LogMismatch::Behind { .. }) => self.cluster.record_rejection(node, None),
             Err(mismatch) => return Err(self.refuse(node, mismatch)),
         }
@@ -40,6 +41,7 @@ impl SessionService {
         self.ensure_leader().await?;
         let term = handle.status().term;
         let is_on_hold = || handle.view(|state| state.identity().is_on_hold());
+        // A leader that is behind a node has lost log entries, which puts the cluster on hold.
         if let Err(mismatch @ LogMismatch::Behind { seen }) = check() {
             // Spawn a task, so that a node that cancels its RPC can't cause a hold without its
             // position being recorded.
@@ -52,6 +54,7 @@ impl SessionService {
             });
         }
 
+        // A new leader serves no node until enough of them have reported their log positions.
         self.sessions.admission().record_response(term, node);
         if is_on_hold() {
             return Err(refusal_status(Refusal::ClusterOnHold));
@@ -86,11 +89,13 @@ impl SessionService {
         // Confirm leadership first: a deposed leader also lags, and must not mistake that for lost
         // entries.
         self.cluster.local_read_index().await?;
-        let is_known = self
+        // A node can't cause a hold once it has reported its position to this leader, so that a
+        // malicious node can't halt the cluster repeatedly.
+        let has_already_reported = self
             .cluster
             .handle()
             .view(|state| !self.sessions.admission().may_hold(state, term, &node, &seen));
-        if is_known {
+        if has_already_reported {
             return Ok(());
         }
 

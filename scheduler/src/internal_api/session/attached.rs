@@ -113,12 +113,18 @@ impl ActiveSession {
         }
     }
 
+    /// Handles the agent's messages and sends it assignments, until the session ends. Returns the
+    /// error to send to the agent, or `None` if it has disconnected.
     async fn serve(
         &mut self,
         messages: &mut Streaming<wire::AgentMessage>,
         mut signals: SessionSignals,
     ) -> SessionEnd {
+        // `changed` says that the assignment may have to be sent, as it must at the start. It is
+        // built only when the queue has space, so changes for a slow agent are coalesced.
         let mut changed = true;
+        // A change in which nodes hold an image causes no notification, so the assignment of a node
+        // that lacks one is rebuilt periodically.
         let mut refresh = interval(IMAGE_SOURCE_REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -158,9 +164,12 @@ impl ActiveSession {
         }
     }
 
+    /// Handles one message from the agent. An error ends the session.
     fn handle_message(&mut self, message: wire::AgentMessage) -> Result<(), Status> {
         match message {
             Report(report) => self.pending_reports.add(report)?,
+            // The agent must reconnect when the cluster version rises, because parts of its `Hello`
+            // may have been ignored under the older one.
             Heartbeat(_)
                 if self.cluster.handle().view(State::cluster_version) > self.cluster_version =>
             {
@@ -170,6 +179,7 @@ impl ActiveSession {
                 let heartbeat =
                     dray_scheduler_core::liveness::Heartbeat { generation, is_unanswered };
                 match self.sessions.heartbeat(&self.name, self.session, heartbeat) {
+                    // The acknowledgment waits until a quorum has confirmed the leadership.
                     HeartbeatAction::Acknowledge => self.unconfirmed = Some(sequence),
                     HeartbeatAction::Close => return Err(self.superseded()),
                 }
@@ -208,23 +218,23 @@ impl ActiveSession {
     /// migrated to it.
     fn record_usage(&self, report: wire::UsageReport) {
         let handle = self.cluster.handle();
-        let (own, now_ms) =
+        let (assigned_tasks, now_ms) =
             handle.view(|state| (state.usage(&self.name).tasks.len(), handle.now_ms(state)));
 
         // Ignore a report with far more entries than the node has tasks, to bound memory and CPU
         // use.
-        if report.task_count() > 2 * own + 1000 {
+        if report.task_count() > 2 * assigned_tasks + 1000 {
             return;
         }
 
         let report = report.into_parts(now_ms);
-        let arrived = self.cluster.with_metrics(|state, metrics, now_ms| {
+        let migrated_in = self.cluster.with_metrics(|state, metrics, now_ms| {
             state.node(&self.name).map(|node| metrics.record(state, node, report, now_ms))
         });
-        if let Some(arrived) = arrived.filter(|arrived| !arrived.tasks.is_empty()) {
+        if let Some(migrated_in) = migrated_in.filter(|histories| !histories.tasks.is_empty()) {
             // Best effort: if the histories are dropped, the next leader just has less history for
             // these tasks.
-            self.try_send(Message::Histories(ExportedHistories::new(&arrived)));
+            self.try_send(Message::Histories(ExportedHistories::new(&migrated_in)));
         }
     }
 

@@ -91,7 +91,7 @@ impl PendingReports {
         }
 
         // Warnings use a separate command and go last, because a frozen task may be waiting for the
-        // other reports.
+        // other reports. If there are other reports, the warnings stay for a later call.
         let warnings = std::mem::take(&mut self.warnings);
         let node = self.batch.node.clone();
         let session = self.batch.session;

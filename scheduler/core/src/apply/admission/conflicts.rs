@@ -33,6 +33,8 @@ pub(super) fn check(
     Ok(())
 }
 
+/// Returns a violation for each port that a workload publishes, that its `old` spec didn't, and
+/// that another workload has.
 fn port_violations(
     state: &State,
     old: Option<&WorkloadSpec>,

@@ -14,17 +14,24 @@ use crate::apply::checkpoints::checkpoint_of_file;
 use crate::outcome::Change;
 
 impl<'a> Adoption<'a> {
+    /// Rebuilds the image table. The log says which images the nodes that aren't ahead hold, and
+    /// the assignments say so for the others. An image that no node holds is dropped.
     pub(super) fn adopt_images(&mut self) {
-        // By pinned reference. A node reports the images that it has beyond its assignment when it
-        // connects.
+        // The images are keyed by pinned reference (name and digest). A node that is ahead may hold
+        // more than its assignment lists, but reports those images when it connects.
         let mut images: BTreeMap<String, Image> =
-            self.old.images().values().map(|one| (one.pinned(), one.clone())).collect();
-        for one in images.values_mut() {
-            one.holders.retain(|node| !self.ahead_nodes.contains(node));
+            self.old.images().values().map(|record| (record.pinned(), record.clone())).collect();
+        for record in images.values_mut() {
+            record.holders.retain(|node| !self.ahead_nodes.contains(node));
         }
 
-        let mut tags: BTreeMap<&str, &str> =
-            self.old.images().values().map(|one| (&*one.reference, &*one.digest)).collect();
+        // The newest report is applied last, so it decides which digest a tag points to.
+        let mut tags: BTreeMap<&str, &str> = self
+            .old
+            .images()
+            .values()
+            .map(|record| (&*record.reference, &*record.digest))
+            .collect();
         for (node, report) in self.ahead.iter().rev() {
             for ImageAssignment { reference, digest, holders, .. } in report.images.values() {
                 let new = Image {
@@ -46,16 +53,18 @@ impl<'a> Adoption<'a> {
             }
         }
 
+        // Store each image under its tag if that still points to it, or else under its pinned
+        // reference.
         self.new.images.clear();
-        for (pinned, one) in images {
-            if one.holders.is_empty() {
+        for (pinned, record) in images {
+            if record.holders.is_empty() {
                 continue;
             }
 
             let tag = image::name(&pinned);
-            let is_tagged = tags.get(tag).is_some_and(|digest| **digest == *one.digest);
+            let is_tagged = tags.get(tag).is_some_and(|digest| **digest == *record.digest);
             let reference = if is_tagged { tag.to_owned() } else { pinned };
-            self.new.images.insert(reference.clone(), Image { reference, ..one });
+            self.new.images.insert(reference.clone(), Image { reference, ..record });
         }
 
         self.describe(
@@ -65,8 +74,11 @@ impl<'a> Adoption<'a> {
         );
     }
 
+    /// Adopts the checkpoints that the nodes that are ahead are told to keep. Drops any other
+    /// checkpoint that only such nodes held or were taking.
     pub(super) fn adopt_checkpoints(&mut self) {
         let mut kept = BTreeSet::new();
+        // The newest report is applied last.
         for (node, report) in self.ahead.clone().into_iter().rev() {
             for assigned in report.checkpoints.values() {
                 if let CheckpointAction::Keep { file } = &assigned.action {
@@ -76,17 +88,18 @@ impl<'a> Adoption<'a> {
             }
         }
 
-        for one in self.old.checkpoints().values().filter(|one| !kept.contains(&one.name)) {
-            let is_gone = match one.phase {
-                CheckpointPhase::Taking => self.ahead_nodes.contains(&one.node),
+        for logged in self.old.checkpoints().values().filter(|logged| !kept.contains(&logged.name))
+        {
+            let is_gone = match logged.phase {
+                CheckpointPhase::Taking => self.ahead_nodes.contains(&logged.node),
                 CheckpointPhase::Ready => {
-                    !one.holders.is_empty()
-                        && one.holders.iter().all(|node| self.ahead_nodes.contains(node))
+                    !logged.holders.is_empty()
+                        && logged.holders.iter().all(|node| self.ahead_nodes.contains(node))
                 }
                 CheckpointPhase::Failed => false,
             };
             if is_gone {
-                self.new.checkpoints.remove(&one.name);
+                self.new.checkpoints.remove(&logged.name);
             }
         }
 
@@ -95,21 +108,21 @@ impl<'a> Adoption<'a> {
         self.describe(Change::Checkpoint, &old, &new);
     }
 
+    /// Records `node` as a holder of a checkpoint. If no checkpoint has that name and digest, its
+    /// record is rebuilt from the assignment.
     fn adopt_checkpoint(
         &mut self,
         node: &NodeName,
         assigned: &CheckpointAssignment,
         file: &CheckpointFile,
     ) {
-        let known = self
-            .new
-            .checkpoints
-            .get(&assigned.checkpoint)
-            .filter(|known| known.file.as_ref().is_some_and(|own| own.digest == file.digest));
+        let known = self.new.checkpoints.get(&assigned.checkpoint).filter(|known| {
+            known.file.as_ref().is_some_and(|known_file| known_file.digest == file.digest)
+        });
 
         let mut checkpoint = match known {
             Some(known) => known.clone(),
-            // A user's checkpoint is never pruned.
+            // Its origin is lost. Treat it as a user's, because those are never pruned.
             None => Checkpoint {
                 reason: CheckpointOrigin::User,
                 ..checkpoint_of_file(&assigned.checkpoint, assigned.subject.clone(), node, file)

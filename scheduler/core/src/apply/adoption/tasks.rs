@@ -27,12 +27,14 @@ pub(super) struct Claim<'a> {
 pub(super) type Claims<'a> = BTreeMap<&'a TaskId, Claim<'a>>;
 
 impl<'a> Adoption<'a> {
+    /// Returns the winning claim for each task, and allocates the task's IP. A claim is evidence
+    /// that a node had the right to run the task.
     pub(super) fn choose_claims(&mut self) -> Claims<'a> {
-        let all = self.usable_claims();
+        let newest_first = self.usable_claims();
 
         // The highest epoch wins.
         let mut claims = Claims::new();
-        for claim in &all {
+        for claim in &newest_first {
             if !self.is_plausible(claim) || self.is_outranked_by_log(claim) {
                 continue;
             }
@@ -43,15 +45,16 @@ impl<'a> Adoption<'a> {
             }
         }
 
-        let mut ips: BTreeSet<_> = self.new.nodes.values().map(|node| node.overlay_ip).collect();
-        ips.extend(self.ips_in_use(&claims));
+        let mut taken_ips: BTreeSet<_> =
+            self.new.nodes.values().map(|node| node.overlay_ip).collect();
+        taken_ips.extend(self.ips_in_use(&claims));
 
-        // A node that was cut off may still have a deleted task whose IP was reused. The newer
-        // report comes first.
+        // Two tasks may claim one IP: a node that was cut off may still have a deleted task whose
+        // IP was reused. The task in the newer report gets it.
         let mut winners = Claims::new();
-        for claim in all {
+        for claim in newest_first {
             let Some((id, best)) = claims.remove_entry(&claim.task.task) else { continue };
-            if ips.insert(best.task.ip) && self.new.addresses.claim(best.task.ip) {
+            if taken_ips.insert(best.task.ip) && self.new.addresses.claim(best.task.ip) {
                 winners.insert(id, best);
             } else {
                 let change =
@@ -83,8 +86,9 @@ impl<'a> Adoption<'a> {
         usable
     }
 
-    /// A source may have heard of a commit that its target hasn't, so its report also speaks for
-    /// the target.
+    /// Returns the claims in one node's report: those for its own tasks, and one for the target of
+    /// each committed migration from it. A source may have heard of a commit that its target
+    /// hasn't.
     fn claims_in(&self, node: &'a NodeName, report: &'a Assignment) -> Vec<Claim<'a>> {
         let mut claims: Vec<_> = report.tasks.values().map(|task| Claim { node, task }).collect();
 
@@ -139,17 +143,20 @@ impl<'a> Adoption<'a> {
         logged.epoch > claim.task.epoch && reported.is_some_and(|task| task.epoch == logged.epoch)
     }
 
+    /// Replaces the log's tasks with the claimed ones. A task without a claim stays, unless its
+    /// node is ahead and no longer has it, or its IP now belongs to a claimed task or to a node.
     pub(super) fn adopt_tasks(&mut self, claims: &Claims<'a>) {
-        let nodes = self.new.nodes.values().map(|node| node.overlay_ip);
-        let ips: BTreeSet<_> = claims.values().map(|claim| claim.task.ip).chain(nodes).collect();
+        let overlay_ips = self.new.nodes.values().map(|node| node.overlay_ip);
+        let taken_ips: BTreeSet<_> =
+            claims.values().map(|claim| claim.task.ip).chain(overlay_ips).collect();
         for task in self.old.tasks().values() {
             let is_claimed = claims.contains_key(&task.id);
-            if !is_claimed && !self.has_left(task) && !ips.contains(&task.ip) {
+            if !is_claimed && !self.has_left(task) && !taken_ips.contains(&task.ip) {
                 continue;
             }
 
             self.new.tasks.remove(&task.id);
-            if !ips.contains(&task.ip) {
+            if !taken_ips.contains(&task.ip) {
                 self.new.addresses.release(task.ip);
             }
 
@@ -170,22 +177,25 @@ impl<'a> Adoption<'a> {
             && task.node.as_ref().is_some_and(|node| self.ahead_nodes.contains(node))
     }
 
+    /// Stores a task as its winning claim describes it, and notes how that differs from the log.
     fn adopt_task(&mut self, Claim { node, task: assigned }: Claim<'a>) {
         let id = &assigned.task;
         let now_ms = self.new.clock_ms;
         let old = self.old.task(id);
-        let same = old.filter(|old| old.node.as_ref() == Some(node) && old.epoch == assigned.epoch);
+        // The log's record, if it is about the same run of the task: on this node, at this epoch.
+        let same_instance =
+            old.filter(|old| old.node.as_ref() == Some(node) && old.epoch == assigned.epoch);
         match old.and_then(|old| old.node.as_ref()) {
             Some(former) if former != node => {
                 self.note(&Change::Task(id.clone()), format!("on {node}, not on {former}"))
             }
-            Some(_) if same.is_some_and(|old| old.ip == assigned.ip) => {}
+            Some(_) if same_instance.is_some_and(|old| old.ip == assigned.ip) => {}
             Some(_) => self.note(&Change::Task(id.clone()), format!("was placed on {node} again")),
             None => self.note(&Change::Task(id.clone()), format!("new, on {node}")),
         }
 
         if assigned.desired == DesiredState::Stop
-            && same.is_none_or(|old| old.desired == DesiredState::Run)
+            && same_instance.is_none_or(|old| old.desired == DesiredState::Run)
         {
             self.note(&Change::Task(id.clone()), "was being stopped");
         }
@@ -207,14 +217,14 @@ impl<'a> Adoption<'a> {
             epoch: assigned.epoch,
             desired: assigned.desired,
             stop_index: 0,
-            observed: status(assigned, same, now_ms),
+            observed: status(assigned, same_instance, now_ms),
             migration: None,
             created_ms: old.map_or(now_ms, |old| old.created_ms),
             restore: assigned
                 .restore
                 .clone()
                 .filter(|name| self.new.checkpoints.contains_key(name)),
-            suspended: same.and_then(|old| old.suspended.clone()),
+            suspended: same_instance.and_then(|old| old.suspended.clone()),
             paused: assigned.paused,
             migration_history: old.map(|old| old.migration_history).unwrap_or_default(),
             nominated_node: None,
@@ -246,6 +256,8 @@ impl<'a> Adoption<'a> {
     /// its source.
     pub(super) fn adopt_migrations(&mut self) {
         let now_ms = self.new.clock_ms;
+        // First close the log's unfinished migrations that involve a node that is ahead. Those that
+        // the nodes still report are reopened below.
         for migration in self.old.migrations().values() {
             let is_outdated = self.ahead_nodes.contains(&migration.source)
                 || self.ahead_nodes.contains(&migration.target);
@@ -269,6 +281,8 @@ impl<'a> Adoption<'a> {
         }
     }
 
+    /// Reopens a committed migration that `reporter` hasn't finished. Ignores one that is
+    /// implausible, or whose target isn't the adopted task's owner at that epoch.
     fn adopt_migration(&mut self, reporter: &NodeName, assigned: &MigrationAssignment) {
         let id = assigned.migration;
         let phase = assigned.phase;
@@ -291,6 +305,7 @@ impl<'a> Adoption<'a> {
             task: task.id.clone(),
             source: source.clone(),
             target: target.clone(),
+            // The source's epoch is lost. It was lower than the target's.
             epoch: Epoch(task.epoch.0.saturating_sub(1)),
             params: assigned.params,
             phase,

@@ -24,13 +24,16 @@ struct Candidate<'a> {
 }
 
 impl<'a> Adoption<'a> {
+    /// Rebuilds the volume records: first those of the claimed tasks, then all others, then the
+    /// replicas.
     pub(super) fn adopt_volumes(&mut self, claims: &Claims<'a>) {
         // The lost entries may have made a discarded directory the only current copy.
         self.new.volumes.discarded.clear();
 
+        // The claims replace whatever the log says about their tasks' volumes and directories.
         let claimed_dirs: BTreeSet<_> = claims
             .values()
-            .flat_map(|claim| claim.task.volumes.iter().map(|one| &one.dir))
+            .flat_map(|claim| claim.task.volumes.iter().map(|assigned| &assigned.dir))
             .collect();
         for volume in self.old.volumes().records().values() {
             if claimed_dirs.contains(&volume.dir) || is_claimed(claims, &volume.id) {
@@ -67,12 +70,13 @@ impl<'a> Adoption<'a> {
         self.keep_groups_together();
     }
 
+    /// Records the volumes in a claimed task's assignment as being on the claim's node.
     fn adopt_volumes_of(&mut self, Claim { node, task }: Claim<'a>) {
         let project = self
             .new
             .workloads
             .get(&task.task.workload)
-            .and_then(|one| one.labels.get(PROJECT_LABEL));
+            .and_then(|workload| workload.labels.get(PROJECT_LABEL));
 
         for assigned in &task.volumes {
             let Ok(id) = format!("{}/{}", task.task, assigned.name).parse::<VolumeId>() else {
@@ -85,6 +89,7 @@ impl<'a> Adoption<'a> {
             );
             volume.used |= assigned.used;
             volume.project = project.cloned();
+            // If the template has the volume, apply the size and the reservation that it requests.
             let mount = task.template.volumes().find(|mount| mount.name == assigned.name);
             self.new.volumes.records.insert(id, mount.into_iter().fold(volume, expanded));
         }
@@ -112,17 +117,17 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    /// Returns the directories on the nodes' disks, except replicas, garbage and incomplete
-    /// migrations.
+    /// Returns the directories on the nodes' disks that may be a volume's current copy: all except
+    /// replicas, garbage and incomplete migrations.
     fn candidates(&self) -> BTreeMap<&'a VolumeDir, Candidate<'a>> {
-        let mut all = BTreeMap::new();
-        let Some(hold) = self.old.identity().hold() else { return all };
+        let mut candidates = BTreeMap::new();
+        let Some(hold) = self.old.identity().hold() else { return candidates };
         let logged = self.old.volumes();
 
-        let mut logged_copies: BTreeSet<&VolumeDir> = BTreeSet::new();
+        let mut logged_secondaries: BTreeSet<&VolumeDir> = BTreeSet::new();
         for volume in logged.records().values() {
-            logged_copies.extend(volume.replicas().map(|replica| &replica.dir));
-            logged_copies.extend(volume.bases.iter().map(|base| &base.dir));
+            logged_secondaries.extend(volume.replicas().map(|replica| &replica.dir));
+            logged_secondaries.extend(volume.bases.iter().map(|base| &base.dir));
         }
 
         for (node, report) in &hold.reports {
@@ -134,33 +139,39 @@ impl<'a> Adoption<'a> {
             let trusts_log = !self.ahead_nodes.contains(node);
             for (dir, stored) in &report.volumes {
                 let is_ruled_out = trusts_log
-                    && (logged_copies.contains(dir)
-                        || logged.discarded_on(node).any(|one| one == dir));
+                    && (logged_secondaries.contains(dir)
+                        || logged.discarded_on(node).any(|discarded| discarded == dir));
                 if !is_ruled_out && !is_secondary(&report.assignment, dir) {
-                    all.insert(dir, Candidate { node, dir, size_bytes: stored.size_bytes });
+                    candidates.insert(dir, Candidate { node, dir, size_bytes: stored.size_bytes });
                 }
             }
         }
 
-        all
+        candidates
     }
 
     /// Returns every volume, known or not, with those of its candidates that no record lists.
     fn unlisted_by_volume(
         &self,
-        all: &BTreeMap<&'a VolumeDir, Candidate<'a>>,
+        candidates: &BTreeMap<&'a VolumeDir, Candidate<'a>>,
     ) -> BTreeMap<VolumeId, Vec<Candidate<'a>>> {
         let records = &self.new.volumes.records;
-        let listed: BTreeSet<_> = records.values().map(|one| &one.dir).collect();
-        // An attached volume takes a lineage over from a detached one.
+        let listed: BTreeSet<_> = records.values().map(|volume| &volume.dir).collect();
+        // All copies of a volume share a *lineage*, the start of their directories' names. If a
+        // detached and an attached volume have the same one, the attached one comes last and so
+        // owns it.
         let (detached, attached): (Vec<_>, Vec<_>) =
-            records.values().partition(|one| one.id.is_detached());
-        let owners: BTreeMap<_, _> =
-            detached.into_iter().chain(attached).map(|one| (one.dir.lineage(), &one.id)).collect();
+            records.values().partition(|volume| volume.id.is_detached());
+        let owners: BTreeMap<_, _> = detached
+            .into_iter()
+            .chain(attached)
+            .map(|volume| (volume.dir.lineage(), &volume.id))
+            .collect();
 
         let mut volumes: BTreeMap<_, Vec<_>> =
             records.keys().map(|id| (id.clone(), Vec::new())).collect();
-        for candidate in all.values().filter(|one| !listed.contains(one.dir)) {
+        for candidate in candidates.values().filter(|copy| !listed.contains(copy.dir)) {
+            // If no record has the lineage, use the volume ID that the directory was created for.
             let owner = match owners.get(candidate.dir.lineage()) {
                 Some(&id) => Some(id.clone()),
                 None => candidate.dir.first_id(),
@@ -173,19 +184,20 @@ impl<'a> Adoption<'a> {
         volumes
     }
 
-    /// Decides about a volume that no adopted task uses. `is_complete` says that all nodes have
-    /// reported.
+    /// Decides which copy is current for a volume that no adopted task uses. `unlisted` has its
+    /// copies that no record lists, and `candidates` has those of all volumes. `all_reported` says
+    /// that all nodes have reported.
     fn locate(
         &mut self,
         id: VolumeId,
-        others: &[Candidate<'a>],
-        all: &BTreeMap<&VolumeDir, Candidate<'_>>,
-        is_complete: bool,
+        unlisted: &[Candidate<'a>],
+        candidates: &BTreeMap<&VolumeDir, Candidate<'_>>,
+        all_reported: bool,
     ) {
         let known = self.new.volumes.records.get(&id).cloned();
         // The copy that the log lists has been reported, or its node hasn't reported.
         let may_be_there = known.as_ref().is_some_and(|known| {
-            all.contains_key(&known.dir) || !self.reports.contains_key(&known.node)
+            candidates.contains_key(&known.dir) || !self.reports.contains_key(&known.node)
         });
 
         // The task of a node that isn't ahead still uses the copy that the log lists.
@@ -196,13 +208,15 @@ impl<'a> Adoption<'a> {
             return;
         }
 
-        match (known, others) {
+        match (known, unlisted) {
             (None, []) => {}
-            (Some(known), []) => self.check_only_copy(known, may_be_there, is_complete),
-            (_, [only]) if is_complete && !may_be_there => {
+            (Some(known), []) => self.check_only_copy(known, may_be_there, all_reported),
+            // The only copy that exists anywhere must be the current one.
+            (_, [only]) if all_reported && !may_be_there => {
                 let volume = Volume { used: true, ..self.moved(&id, *only) };
                 self.put_located(volume, format!("on {}", only.node));
             }
+            // Several copies may be the current one, so an admin has to choose.
             (known, [first, ..]) => {
                 let volume = known.unwrap_or_else(|| self.moved(&id, *first));
                 let change = "its current copy is unknown; attach one of its found volumes";
@@ -254,9 +268,12 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    /// A slot without a task and without volumes may have had both on a node that hasn't reported.
+    /// Gives each slot that has neither a task nor volumes a set of volumes that are marked
+    /// missing, so that it doesn't start with empty ones. It may have had both on a node that
+    /// hasn't reported.
     fn guard_empty_slots(&mut self, claims: &Claims<'a>) {
         let now_ms = self.new.clock_ms;
+        // A volume's record needs a node, so use any that runs a task of the same workload.
         let nodes: BTreeMap<_, _> =
             claims.iter().map(|(id, claim)| (&id.workload, claim.node)).collect();
 
@@ -298,6 +315,7 @@ impl<'a> Adoption<'a> {
     /// still treats it as a replica. Any other copy may have become a primary, and becomes a found
     /// volume.
     fn replica_of(&self, volume: &Volume) -> Option<VolumeReplica> {
+        // Neither a detached volume nor one that is marked missing is replicated.
         if volume.id.is_detached() || volume.dir == volume.dir.for_missing() {
             return None;
         }
@@ -318,8 +336,8 @@ impl<'a> Adoption<'a> {
             return None;
         }
 
-        // One that the log doesn't know counts as empty until its next snapshot. Lost entries may
-        // have let a task write.
+        // A replica that the log doesn't know has no snapshot time, and so counts as empty until
+        // its next snapshot. No replica is in sync, because lost entries may have let a task write.
         let known = volume.replicas().find(|known| known.node == *node && known.dir == *dir);
         let at_ms = known.and_then(|known| known.at_ms);
         Some(VolumeReplica { node: node.clone(), dir: dir.clone(), at_ms, in_sync: false })

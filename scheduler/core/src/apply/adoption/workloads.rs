@@ -49,6 +49,8 @@ impl<'a> Adoption<'a> {
         claims
     }
 
+    /// Stores a workload with its newest reported `settings`. `running` has the template of each
+    /// revision that its claimed tasks run. History that no assignment has is kept from the log.
     fn adopt_workload(
         &mut self,
         name: &WorkloadName,
@@ -56,21 +58,26 @@ impl<'a> Adoption<'a> {
         running: Templates,
     ) {
         let old = self.old.workload(name);
-        let known = old.filter(|old| old.created_ms == settings.created_ms);
-        let latest = running.keys().copied().max().unwrap_or_default();
+        // A record with another creation time is of a deleted workload that had the same name.
+        let same_workload = old.filter(|old| old.created_ms == settings.created_ms);
+        let latest_running = running.keys().copied().max().unwrap_or_default();
         let mut templates = self.new.templates.get(name).cloned().unwrap_or_default();
 
-        // A revision that has reached no node is lost.
-        let is_known = known.is_some() && templates.contains_key(&settings.revision);
-        let revision = if is_known { latest.max(settings.revision) } else { latest };
+        // The settings may name a revision that has reached no node. Unless the log has its
+        // template, that revision is lost, and the latest one that runs takes its place.
+        let has_template = same_workload.is_some() && templates.contains_key(&settings.revision);
+        let revision =
+            if has_template { latest_running.max(settings.revision) } else { latest_running };
         let is_updating = running.keys().any(|other| *other != revision);
         templates.extend(running.clone());
 
         let Some(pinned) = templates.get(&revision) else { return };
-        let same = known.filter(|old| {
+        // If the log has this very revision, keep its template as the user wrote it. Otherwise
+        // derive that from the one that runs, which is pinned to image digests and secret values.
+        let same_revision = same_workload.filter(|old| {
             old.revision == revision && self.old.template(name, revision) == Some(pinned)
         });
-        let template = match same {
+        let template = match same_revision {
             Some(old) => old.spec.template.clone(),
             None => unpinned(pinned),
         };
@@ -85,21 +92,21 @@ impl<'a> Adoption<'a> {
             created_ms: settings.created_ms,
             deleting: settings.deleting,
             discards_volumes: false,
-            rollout: match same {
+            rollout: match same_revision {
                 Some(old) if old.rollout == settings.rollout => old.rollout,
                 _ => adopted_rollout(settings, is_updating, now_ms),
             },
-            revisions: known.map(|old| old.revisions.clone()).unwrap_or_default(),
-            daemon_slots: known.map(|old| old.daemon_slots.clone()).unwrap_or_default(),
-            runs: known.map(|old| old.runs.clone()).unwrap_or_default(),
-            scheduled_ms: known.map_or(0, |old| old.scheduled_ms),
+            revisions: same_workload.map(|old| old.revisions.clone()).unwrap_or_default(),
+            daemon_slots: same_workload.map(|old| old.daemon_slots.clone()).unwrap_or_default(),
+            runs: same_workload.map(|old| old.runs.clone()).unwrap_or_default(),
+            scheduled_ms: same_workload.map_or(0, |old| old.scheduled_ms),
             service_ip: self.service_ip(name, settings),
         };
         workload.revisions.retain(|other, _| *other <= revision);
         workload.runs.extend(settings.run.clone().map(|run| (revision, run)));
 
-        // A job's next run has reached no node. Going on with the earlier one would repeat its
-        // finished tasks.
+        // If the lost revision was a job's next run, end the earlier run. Going on with it would
+        // repeat its finished tasks.
         if revision < settings.revision
             && let Some(run) = workload.runs.get_mut(&revision)
         {
@@ -114,7 +121,7 @@ impl<'a> Adoption<'a> {
             workload.etag = self.new.applied.to_string();
         }
 
-        self.describe_workload(known, &workload, &running);
+        self.describe_workload(same_workload, &workload, &running);
         self.ensure_namespace(name.namespace());
         self.new.templates.insert(name.clone(), templates);
 
@@ -166,6 +173,8 @@ impl<'a> Adoption<'a> {
         }
     }
 
+    /// Notes for the admin how an adopted workload differs from the log, and what it needs that is
+    /// lost.
     fn describe_workload(&mut self, old: Option<&Workload>, new: &Workload, running: &Templates) {
         let object = Change::Workload(new.name.clone());
         match old.map(|old| changed_fields(old, new)) {
@@ -205,13 +214,15 @@ impl<'a> Adoption<'a> {
             );
         }
 
+        // Secret values aren't in assignments. A source's pin is a fingerprint of the value that
+        // the tasks run with, so a different fingerprint in the log means that this value is lost.
         for source in running.values().flat_map(|template| template.sources()) {
             let stored = self
                 .old
                 .secret(&source.id)
                 .and_then(|secret| source.fingerprint(secret.version(source)?));
 
-            // The leader writes the ingress's routes again.
+            // The ingress's routes are exempt, because the leader writes that secret again.
             if stored != source.pin && source.id.name != dray_model::ingress::ROUTES_SECRET {
                 let change = format!(
                     "the value that {} runs with is lost; set it again before a task restarts",
@@ -250,12 +261,14 @@ impl<'a> Adoption<'a> {
                 );
             }
 
-            // The runs that were due since the log's last entry may have happened.
+            // Skip the runs that were due since the log's last entry, because they may have
+            // happened.
             if workload.spec.cron.is_some() {
                 workload.scheduled_ms = self.new.clock_ms;
             }
 
-            // The name may have been reused since.
+            // An old deletion must not delete volumes: a new workload may have reused the name
+            // since.
             workload.discards_volumes = false;
 
             self.drop_later_templates(&workload);
@@ -303,7 +316,7 @@ fn check(
     templates: &Templates,
 ) -> Result<WorkloadSettings, String> {
     let settings = settings
-        .filter(|one| one.revision <= COUNTER_MAX)
+        .filter(|settings| settings.revision <= COUNTER_MAX)
         .ok_or("no node reports valid settings")?;
     for (age, template) in templates.values().rev().enumerate() {
         let found = violations(
@@ -312,8 +325,10 @@ fn check(
             &settings.spec.with_template(unpinned(template)),
         );
 
-        // The settings need not fit an older revision's template.
-        if let Some(violation) = found.iter().find(|one| age == 0 || one.field.contains("template"))
+        // The newest revision (`age` 0) must be valid as a whole. The settings need not fit an
+        // older revision's template, so only the template itself counts there.
+        if let Some(violation) =
+            found.iter().find(|violation| age == 0 || violation.field.contains("template"))
         {
             return Err(format!("{}: {}", violation.field, violation.problem));
         }
@@ -329,7 +344,9 @@ fn adopted_rollout(settings: &WorkloadSettings, is_updating: bool, now_ms: u64) 
     is_needed.then_some(Rollout { from: None, since_ms: now_ms, paused: true, surge })
 }
 
-/// Keeps a workload from starting again, because it was probably deleted. Returns how.
+/// Keeps a workload from starting again, because it was probably deleted. Returns what was done, in
+/// words. A service or a cron job is only stopped, unless one of its published ports is in
+/// `ports_in_use` by another workload.
 fn retire(workload: &mut Workload, ports_in_use: &BTreeSet<(Protocol, u16)>) -> &'static str {
     let has_lost_port = published(workload).any(|port| ports_in_use.contains(&port));
     match (workload.spec.kind, &mut workload.spec.cron) {

@@ -28,15 +28,16 @@ impl WorkloadView<'_> {
             return failed_run(workload).or_else(|| self.suspended_task());
         }
 
-        let stopped = paused_rollout(workload)
+        let halted = paused_rollout(workload)
             .or_else(|| self.suspended_task())
             .or_else(|| self.exited_task());
-        // The planner judges whether the tasks of a rollout start.
+        // During a rollout, the planner detects tasks that crash or don't start, and fails the
+        // update.
         if workload.rollout.is_some() {
-            return stopped;
+            return halted;
         }
 
-        stopped
+        halted
             .or_else(|| self.crash_loop())
             .or_else(|| self.start_failure())
             .or_else(|| self.missed_deadline())
