@@ -369,7 +369,7 @@ pub(super) fn explain_no_relief(
     }
 
     if planner.is_quiet && !load.is_short_of_memory() {
-        return "the balancer's quiet hours are in effect".into();
+        return "CPU contention causes no migrations at the moment".into();
     }
 
     if relief <= price {
