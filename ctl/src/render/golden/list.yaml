@@ -61,7 +61,7 @@ items:
     serviceIp: "10.89.0.2"
     deleting: false
     rollout:
-      from: 1
+      previousRevision: 1
       paused: false
     revisions: []
     runs: []
@@ -295,7 +295,7 @@ items:
     name: restore
     startedAt: "2023-11-14T22:13:20.085Z"
     duration: 42ms 700us
-  bytes: 270000000
+  sentBytes: 270000000
   sent:
     memory: 268000000
     files: 1200000
@@ -339,7 +339,7 @@ items:
     at: "2023-11-14T22:13:20.900Z"
   rounds: []
   steps: []
-  bytes: 0
+  sentBytes: 0
   frozenBytes: 0
   memoryBytes: 0
   throttlePercent: 0
@@ -396,7 +396,7 @@ items:
     at: "2023-11-14T22:13:20.052Z"
   rounds: []
   steps: []
-  bytes: 0
+  sentBytes: 0
   frozenBytes: 0
   memoryBytes: 0
   throttlePercent: 0
@@ -414,7 +414,7 @@ items:
     createdAt: "2023-11-14T22:13:20.000Z"
   phase: ready
   conditions: []
-  reason: policy
+  origin: policy
   node: node-1
   epoch: 3
   leaveRunning: true
@@ -488,7 +488,7 @@ items:
   phase: failed
   conditions: []
   failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \e[1m this"
-  reason: user
+  origin: user
   node: node-1
   epoch: 3
   leaveRunning: false
@@ -549,7 +549,7 @@ items:
     createdAt: "2023-11-14T22:13:20.000Z"
   phase: ready
   conditions: []
-  reason: policy
+  origin: policy
   node: node-1
   epoch: 3
   leaveRunning: true
