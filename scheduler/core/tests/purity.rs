@@ -1,9 +1,10 @@
 //! Checks that this crate can't do I/O, by allowing only the dependencies listed here.
 
 /// Allowed dependencies, each with the reason why it is needed.
-const ALLOWED_DEPENDENCIES: [&str; 10] = [
+const ALLOWED_DEPENDENCIES: [&str; 11] = [
     "dray-model", // shared data types
     "imbl",       // persistent collections, which make the state cheap to clone
+    "arcstr",     // shared strings behind a single pointer
     "serde",      // serialization of commands and state
     "serde_json", // the serialization format
     "thiserror",  // errors
