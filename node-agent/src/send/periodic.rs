@@ -48,6 +48,8 @@ struct Schedule {
     is_thorough: bool,
     /// For each timeout, since when every check has found a transient blocker that has it.
     blocked_since: BTreeMap<Duration, Instant>,
+    /// How long the last check took.
+    last_took: Duration,
 }
 
 impl Schedule {
@@ -58,6 +60,7 @@ impl Schedule {
             was_blocked: false,
             is_thorough: false,
             blocked_since: BTreeMap::new(),
+            last_took: Duration::ZERO,
         }
     }
 
@@ -103,10 +106,14 @@ impl Schedule {
         result
     }
 
-    /// Postpones this task's next check by the pause that its last one has earned. Returns the part
-    /// that other tasks wait too.
+    /// Postpones this task's next check by the pause that its last two have earned. Returns the
+    /// part that other tasks wait too.
     fn pause_after(&mut self, took: Duration, now: Instant) -> Duration {
-        let pause = took * PAUSE_FACTOR;
+        // One slow check says little about the task: an agent's first one loads BPF programs, and
+        // any may have waited for a CPU.
+        let pause = took.min(self.last_took) * PAUSE_FACTOR;
+        self.last_took = took;
+
         self.due = self.due.max(now + pause);
         pause.min(TICK)
     }
@@ -241,10 +248,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_check_delays_only_its_own_task() {
+    fn repeated_slow_check_delays_only_its_own_task() {
         let now = Instant::now();
         let took = Duration::from_secs(10);
         let mut schedule = Schedule::new(now);
+        assert_eq!((schedule.pause_after(took, now), schedule.due - now), (Duration::ZERO, TICK));
         assert_eq!(
             (schedule.pause_after(took, now), schedule.due - now),
             (TICK, took * PAUSE_FACTOR)
