@@ -10,6 +10,7 @@ use dray_e2e::client::{CounterClient, CounterConfig, REQUEST_INTERVAL, enter_net
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Task;
+use dray_e2e::wait;
 use serde_json::Value;
 
 use crate::THREE_NODES;
@@ -30,6 +31,13 @@ fn tasks_on_three_nodes_find_each_other() -> Result<()> {
             unreachable!("TASKS has three entries")
         };
         ensure!(first.node != second.node && second.node != third.node && third.node != first.node);
+
+        // Over loopback, so that the tasks haven't looked each other up yet.
+        for task in TASKS {
+            wait::until("Redis to listen", WAIT_TIMEOUT, || {
+                connect(netns(cluster, task)?, ([127, 0, 0, 1], 6379).into()).map(Some)
+            })?;
+        }
         check_full_mesh(cluster, "for the first time")?;
 
         let job = CounterConfig {
