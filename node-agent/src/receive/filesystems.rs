@@ -373,7 +373,7 @@ impl IncomingFilesystems {
             if identity.keeps_inodes || filesystem.is_root() {
                 tree = tree.keeping_inodes()?;
             } else {
-                // This tmpfs numbers its files anew. The lowest numbers must stay free, for a later
+                // This tmpfs numbers its files again. The lowest numbers must stay free, for a later
                 // migration.
                 skip_reserved_inodes(&filesystem.files)?;
             }

@@ -98,7 +98,7 @@ impl VolumeSender {
     pub(super) fn resync(&mut self, stream: &MigrationStream) -> Result<()> {
         for Volume { source, image, unsynced, .. } in &mut self.0 {
             let Some(name) = unsynced.take() else { continue };
-            // If both copies have been tracked since they were last compared, their link spares the
+            // If both copies have been tracked since they were last compared, their link saves the
             // target from sending checksums.
             let link = source.link().map(|link| link.0);
             stream
