@@ -158,7 +158,7 @@ class Client:
         """Yields the `LogLine`s of a container. With `follow=True`, continues until the task has ended."""
         request = self._request("Logs", {"task": task, **fields})
         for response in self._resume(lambda: self._stub("Logs")(request)):
-            if response.HasField("read"):
+            if response.HasField("cursor"):
                 request.after.CopyFrom(response.cursor)
                 request.ClearField("tail_lines")
             yield from response.lines

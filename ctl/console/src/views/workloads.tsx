@@ -248,7 +248,7 @@ function History({ name, status }: { name: string; status: Api<"WorkloadStatus">
       title={`Roll back ${name}`}
       verb="Roll back"
       command={["rollout", "undo", ...named(name), "--to", number]}
-      run={() => write(pathOf("workloads", name, "undo"), { to: number })}
+      run={() => write(pathOf("workloads", name, "undo"), { revision: number })}
     >
       <p>
         A rolling update replaces the tasks with those of revision {number}, which runs{" "}
