@@ -25,8 +25,6 @@ pub(crate) const ITEMS_MAX: usize = 4096;
 pub(crate) const SERVICES_MAX: usize = 256;
 /// Maximum length of a key, and of the project's name.
 pub(crate) const KEY_BYTES_MAX: usize = 256;
-/// Maximum length of a path, which is Linux's `PATH_MAX`.
-pub(crate) const PATH_BYTES_MAX: usize = 4096;
 
 /// The keys of a service whose values are compared with those of all other services.
 const COMPARED_KEYS: &str = "configs container_name depends_on deploy.labels external_links \

@@ -5,7 +5,8 @@ use std::fmt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use crate::limits::PATH_BYTES_MAX;
+/// Maximum length of a path, which is Linux's `PATH_MAX`.
+pub(crate) const PATH_BYTES_MAX: usize = 4096;
 
 /// A YAML value. One in a mapping is located at its key.
 pub(crate) type Node = dray_yaml::Node<SourceLocation>;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use super::build_context::build_context;
 use super::{Context, Service, copy_fields, is_external, sanitize_name, units};
 use crate::inputs::Inputs;
-use crate::limits::{Budget, ITEMS_MAX, PATH_BYTES_MAX};
-use crate::node::{Node, Result, resolve_path};
+use crate::limits::{Budget, ITEMS_MAX};
+use crate::node::{Node, PATH_BYTES_MAX, Result, resolve_path};
 use crate::read::merge;
 use crate::short_syntax::VOLUME_RESERVE;
 
